@@ -70,8 +70,25 @@ pub struct Suggestion {
 pub struct Cost {
     /// Amount charged so far; null for a shard.
     pub charged: Option<String>,
-    /// Upper bound for the stages planned so far, including the verification that the client requested.
-    pub max: String,
+    /// The price of the stages planned so far, including the verification that the client requested.
+    pub planned: String,
+    /// What the total cannot exceed. For an active job with several stages, this is its `limits.max_credits`, or null
+    /// if it has none: each stage is planned and priced from the results of the one before.
+    pub max: Option<String>,
+}
+
+impl core::fmt::Display for Cost {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        let Cost { charged, planned, max } = self;
+        match (charged, max) {
+            (Some(charged), Some(max)) if charged != max => write!(f, "{charged} credits so far, at most {max}"),
+            (_, Some(max)) => write!(f, "{max} credits"),
+            (charged, None) => {
+                let charged = charged.as_deref().unwrap_or("0");
+                write!(f, "{charged} credits so far, of {planned} for the stages planned so far; no limit is set")
+            }
+        }
+    }
 }
 
 /// The most recent failed attempt.
@@ -100,8 +117,11 @@ impl From<source::Explanation> for Explanation {
             until: agent.until.map(|until| until.to_string()),
             lease: agent.lease.map(|lease| lease.to_string()),
         };
-        let cost =
-            |cost: source::Cost| Cost { charged: cost.charged.map(|c| c.to_string()), max: cost.max.to_string() };
+        let cost = |source::Cost { charged, planned, max }| Cost {
+            charged: charged.map(|charged| charged.to_string()),
+            planned: planned.to_string(),
+            max: max.map(|max| max.to_string()),
+        };
         Explanation {
             subject: source.subject,
             as_of_index: source.as_of_index,

@@ -50,8 +50,22 @@ pub struct Replication {
 /// Range of the estimated cost.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedCredits {
+    /// The price of the first stage's results.
     pub low: String,
-    pub high: String,
+    /// The price including the verification that the job requests. For a job with several stages, this is its
+    /// `limits.max_credits`, or null if it has none.
+    pub high: Option<String>,
+}
+
+impl core::fmt::Display for PlannedCredits {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        // Rounding could state a maximum that the job exceeds.
+        match (&self.low, &self.high) {
+            (low, None) => write!(f, "at least {low} credits"),
+            (low, Some(high)) if low == high => write!(f, "{low} credits"),
+            (low, Some(high)) => write!(f, "{low} to {high} credits"),
+        }
+    }
 }
 
 /// Connected agents that meet the requirements.

@@ -84,7 +84,8 @@ pub struct JobSubmitted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobAdmitted {
     pub job: JobId,
-    pub max_cost: Credits,
+    /// The price of the first stage. Each later stage reserves its own.
+    pub reserved: Credits,
 }
 
 /// A new value for one job setting.

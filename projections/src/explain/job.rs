@@ -17,13 +17,17 @@ impl Explainer<'_> {
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
-        let max = match job.hold {
+        let planned = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
             hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
         };
         // Payments for discarded stages may exceed the price of the stages that have been planned since.
-        Some(Cost { charged: Some(Credits(job.charged)), max: max.max(Credits(job.charged)) })
+        let planned = planned.max(Credits(job.charged));
+        // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
+        let is_final = job.ended.is_some() || job.is_single_stage();
+        let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits };
+        Some(Cost { charged: Some(Credits(job.charged)), planned, max })
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
@@ -108,13 +112,12 @@ impl Explainer<'_> {
         let first = self.jobs.first_unfunded(job.project());
         match reservation(self, id) {
             Err(failure) => {
-                let mut why = Why::new(
-                    Reason::WaitingForCredits,
-                    since,
-                    format!("The job cannot be admitted yet: {}", failure.detail),
-                );
+                let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
+                let headline = format!("The job cannot {verb} yet: {}", failure.detail);
+                let mut why = Why::new(Reason::WaitingForCredits, since, headline);
+                let later = if job.has_next_stage() { "; later stages will need more" } else { "" };
                 why.suggestions.extend(self.missing_credits(id, job).map(|missing| Suggestion {
-                    change: format!("add {missing} credits to the project"),
+                    change: format!("add {missing} credits to the project{later}"),
                     command: Some(format!("forge project credits {} {missing}", job.project())),
                     ..Suggestion::default()
                 }));

@@ -145,8 +145,10 @@ pub struct Suggestion {
 pub struct Cost {
     /// Amount charged so far; `None` for a shard.
     pub charged: Option<Credits>,
-    /// Upper bound for the stages planned so far, including the verification that the client requested.
-    pub max: Credits,
+    /// The price of the stages planned so far, including the verification that the client requested.
+    pub planned: Credits,
+    /// What the total cannot exceed. `None` for an open job with several stages and no credit limit.
+    pub max: Option<Credits>,
 }
 
 /// Why a job, shard or agent is in its current state, and what would change that.

@@ -21,7 +21,11 @@ impl Explainer<'_> {
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
         let charge = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard)).pop_first();
-        let cost = charge.map(|(rate, _)| Cost { charged: None, max: Credits(rate.of(1)) });
+        let cost = charge.map(|(rate, _)| Credits(rate.of(1))).map(|price| Cost {
+            charged: None,
+            planned: price,
+            max: Some(price),
+        });
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
 

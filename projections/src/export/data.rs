@@ -171,7 +171,7 @@ event_data! { |e, cx|
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {
         hold: Option<String> = cx.world.jobs.get(e.job).and_then(|job| job.hold).map(|hold| hold.transfer).export(),
-        max_cost: String,
+        reserved: String,
     }
     StagePlanned "stage.planned" {
         stage: u16,

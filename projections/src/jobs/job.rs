@@ -193,6 +193,11 @@ impl Job {
         self.hold.is_some() && self.folded_count == self.shard_count
     }
 
+    /// Returns whether the job's first stage is known to be its only one.
+    pub fn is_single_stage(&self) -> bool {
+        self.stages.first().is_some_and(|stage| stage.last)
+    }
+
     /// Returns whether another stage has to be planned after the current one.
     pub fn has_next_stage(&self) -> bool {
         self.stages.last().is_none_or(|stage| !stage.last)

@@ -49,6 +49,10 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
     put_blob(&client, &digest, definite).await;
     let body = json!({"kind": "blas", "spec": {"op": "cholesky", "dtype": "f64", "A": digest, "tile": [8, 8]}});
     let plan = client.post("/v1/plans", body.clone()).await.is(200).json();
+    assert_eq!(plan["credits"]["high"], json!(null), "the price of the first stage is not a maximum");
+    let mut limited = body.clone();
+    limited["limits"] = json!({"max_credits": "5"});
+    assert_eq!(client.post("/v1/plans", limited).await.is(200).json()["credits"]["high"], "5.000000");
     let job = Job::submit(&client, body).await;
     let (mut highest, mut seen) = (0, Vec::new());
     until("the job finishes", async || {

@@ -13,12 +13,7 @@ const COLUMNS: &[Column<Explanation>] = &[
     field!("state", state),
     field!("summary", headline),
     wide(field!("reason", reason)),
-    column("cost", |explanation| {
-        join(&explanation.cost, "", |cost| match cost.charged.as_ref().filter(|charged| **charged != cost.max) {
-            Some(charged) => format!("{charged} credits so far, at most {}", cost.max),
-            None => format!("{} credits", cost.max),
-        })
-    }),
+    column("cost", |explanation| join(&explanation.cost, "", ToString::to_string)),
     column("last failure", |explanation| {
         join(&explanation.last_failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),

@@ -60,7 +60,7 @@ const DETAILS: &[Column<View>] = &[
     field!("submitted", job.created_at),
     wide(column("metadata", metadata)),
     wide(field!("priority", job.priority)),
-    wide(field!("project", job.project)),
+    field!("project", job.project),
     wide(field!("plan", job.plan_digest)),
     wide(field!("last event", job.updated_index)),
 ];
@@ -149,8 +149,9 @@ fn shards(job: &Job) -> String {
 fn cost(job: &Job) -> String {
     match (&*credits(&job.credits.spent), &*credits(&job.credits.escrow)) {
         ("0", "0") => String::new(),
-        (spent, "0") => format!("{spent} credits"),
-        (spent, escrow) => format!("{spent} credits spent, {escrow} reserved"),
+        (spent, _) if job.state.is_final() => format!("{spent} credits"),
+        (spent, "0") => format!("{spent} credits so far"),
+        (spent, escrow) => format!("{spent} credits so far, {escrow} reserved"),
     }
 }
 

@@ -5,7 +5,7 @@ use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::output::{Column, column, field, join, text, wide};
 use forge_api::plan::{EstimateBasis, Plan};
-use forge_api::readable::{about, credits, span};
+use forge_api::readable::{about, span};
 use forge_api::text::duration;
 
 const COLUMNS: &[Column<Plan>] = &[
@@ -13,10 +13,7 @@ const COLUMNS: &[Column<Plan>] = &[
     column("shards", |plan| {
         format!("{}, about {} each", plan.shards.count, span((plan.shards.est_seconds.p50 * 1e3) as u64))
     }),
-    column("cost", |plan| match (credits(&plan.credits.low), credits(&plan.credits.high)) {
-        (low, high) if low == high => format!("{high} credits"),
-        (low, high) => format!("{low} to {high} credits"),
-    }),
+    column("cost", |plan| plan.credits.to_string()),
     column("duration", estimated_duration),
     column("agents", |plan| format!("{} matching, {} idle", plan.capacity.matching_agents, plan.capacity.idle)),
     wide(column("excluded", |plan| {

@@ -51,7 +51,7 @@ fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {
         JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
-        JobAdmitted { max_cost, .. } => format!("Admitted; {} credits reserved", credits(&max_cost)),
+        JobAdmitted { reserved, .. } => format!("Admitted; {} credits reserved", credits(&reserved)),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
         JobCancelled { reason, .. } => with_reason("Job cancelled", reason),
         JobChanged { changes, reason, .. } => {

@@ -230,7 +230,7 @@ fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
     let limit = request.limits.as_ref().and_then(|limits| limits.max_credits.as_deref());
     let is_final = job.state.is_final();
     Properties::new()
-        .add("Credits spent", credits(&job.credits.spent))
+        .add(if is_final { "Credits spent" } else { "Credits spent so far" }, credits(&job.credits.spent))
         .add_if_some("Credits reserved", (!is_final).then(|| credits(&job.credits.escrow)))
         .add_if_some("Credit limit", limit.map(credits))
         .add_if_some("Duration", is_final.then(|| duration(session, job)))

@@ -15,7 +15,7 @@ use forge_adapters::fields::{Kind, Presence, Type, Variant};
 use forge_api::change::TRACEPARENT;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
-use forge_api::readable::{credits, grouped, span};
+use forge_api::readable::{grouped, span};
 use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
 use forge_api::{Code, Problem, text};
 use forge_event::{Digest, JobId};
@@ -69,12 +69,14 @@ impl Draft {
     }
 }
 
-pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
+pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     let request = if params.from.is_empty() {
         let kind = spec_form::kind(&params.kind);
         JobRequest { kind: kind.name.into(), spec: spec_form::example(kind, &params.variant), ..JobRequest::default() }
     } else {
         let id: JobId = params.from.parse().map_err(|_| Problem::not_found(format!("job {}", params.from)))?;
+        // An operator can copy a job of any project into the selected one.
+        session.api.project = None;
         let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
         let mut request = request_of(&job);
         if !params.follow_up.is_empty()
@@ -351,7 +353,7 @@ fn estimate(plan: &Plan) -> Markup {
     let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
     let stats = Properties::new()
-        .add("Cost", format!("up to {} credits", credits(&plan.credits.high)))
+        .add("Cost", plan.credits.to_string())
         .add("ETA", eta.unwrap_or(MISSING.into()))
         .add("Shards", grouped(plan.shards.count))
         .add("Time per shard", span((plan.shards.est_seconds.p50 * 1000.0) as u64))

@@ -125,10 +125,15 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if !plan.last {
         warnings.push("this job has several stages; the estimates cover only the first".into());
     }
+    let limit = fact.limits.max_credits;
+    if let Some(limit) = limit.filter(|limit| limit.0 < cost) {
+        warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
+    }
+    let high = if plan.last { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
     if available < cost as i128 {
         let available = text::signed_credits(available);
         warnings.push(format!(
-            "the job needs {} credits, but the project has {available}; add more with `forge project credits`",
+            "the job needs {} credits to start, but the project has {available}; add more with `forge project credits`",
             Credits(cost)
         ));
     }
@@ -144,7 +149,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
             expected_overhead: checks_percent as f64 / 100.0,
         },
-        credits: PlannedCredits { low: Credits(cost).to_string(), high: Credits(cost).to_string() },
+        credits: PlannedCredits { low: Credits(results).to_string(), high: high.map(|high| high.to_string()) },
         eta: eta(plan.shard_count + checks, slots, shard_ns),
         capacity: Capacity {
             matching_agents: matching.len() as u64,

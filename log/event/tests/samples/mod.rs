@@ -155,7 +155,7 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         CreditsIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
-        JobAdmitted { job, max_cost: Credits(12_500_000) }.into(),
+        JobAdmitted { job, reserved: Credits(12_500_000) }.into(),
         JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
         JobFailed { job, code: "attempts-exhausted".into(), detail: "shard j1842.3".into() }.into(),
         JobCancelled { job, reason: None }.into(),

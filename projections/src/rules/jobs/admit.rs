@@ -272,9 +272,13 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
             }
             JobChange::Priority(priority) => check_priority(*priority)?,
             JobChange::MaxAttempts(count) => check_max_attempts(*count)?,
-            JobChange::MaxCredits(Some(max)) => ensure(job.hold.is_none_or(|hold| hold.amount <= *max), || {
-                Rejection::out_of_range("/limits/max_credits", "is less than the credits already reserved for the job")
-            })?,
+            JobChange::MaxCredits(Some(max)) => {
+                // What the job paid for discarded stages is no longer part of its hold.
+                ensure(job.hold.is_none_or(|hold| hold.amount <= *max) && job.charged <= max.0, || {
+                    let detail = "is less than the credits already reserved for the job";
+                    Rejection::out_of_range("/limits/max_credits", detail)
+                })?
+            }
             JobChange::Deadline(Some(ms)) => ensure(job.created_at.after(DurationMs(*ms)) > at, || {
                 Rejection::out_of_range(
                     "/limits/deadline",

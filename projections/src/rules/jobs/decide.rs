@@ -76,6 +76,6 @@ fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     let is_new = d.world.jobs[job].hold.is_none();
     d.emit(CreditHeld { job, amount });
     if is_new {
-        d.emit(JobAdmitted { job, max_cost: amount });
+        d.emit(JobAdmitted { job, reserved: amount });
     }
 }

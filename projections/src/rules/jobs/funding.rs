@@ -29,13 +29,15 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     let job = &world.jobs[id];
     let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
     let (price, cost) = stage_price(world, id).zip(stage_cost(world, id)).ok_or_else(no_price)?;
-    let reject = |cost: Credits, why| {
-        Err(Failure::new(Failure::QUOTA, format!("the job may cost up to {cost} credits, but {why}")))
+    let reject_total = |stages: &str, cost: Credits, why| {
+        let what = if job.is_single_stage() { "the job" } else { stages };
+        Err(Failure::new(Failure::QUOTA, format!("{what} may cost up to {cost} credits, but {why}")))
     };
+    let reject = |cost, why| reject_total("the job's next stage", cost, why);
 
     let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0);
     if let Some(max) = job.submitted.limits.max_credits.filter(|max| total > *max) {
-        return reject(total, format!("limits.max_credits is {max}"));
+        return reject_total("the stages planned so far", total, format!("limits.max_credits is {max}"));
     }
     check_accumulator_quota(world, job)?;
     let (id, project) = (job.project(), &world.tenants[job.project()]);

@@ -287,7 +287,7 @@ fn daily_credit_quota_is_enforced() {
     let why = Explainer(&hub.leader).job(second, false).unwrap();
     assert_eq!(why.reason, Reason::WaitingForCredits);
     assert!(why.headline.contains("may spend only 1.000000 more today"), "{}", why.headline);
-    assert_eq!(why.cost.map(|cost| cost.max), Some(Credits(2_000_000)));
+    assert_eq!(why.cost.and_then(|cost| cost.max), Some(Credits(2_000_000)));
 
     // Unused credits are returned to the daily quota immediately.
     let cancel = hub.api_fact(JobCancelRequested { job: first, reason: None });

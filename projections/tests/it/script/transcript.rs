@@ -54,7 +54,7 @@ impl Runner {
         let shards = || format!("{job}/{}", runs(&data["shards"]));
         let (agent, attempt) = (self.name_of(&text("agent")), text("attempt"));
         let what = match e.name {
-            "job.admitted" => format!("{job} for at most {} credits", text("max_cost")),
+            "job.admitted" => format!("{job} for at most {} credits", text("reserved")),
             "job.succeeded" => format!("{job} with {}", pluralize(&data["verification"]["structural"], "shard")),
             "job.failed" => format!("{job} with {}: {}", text("code"), text("detail")),
             "job.cancelled" if data["reason"].is_null() => job,
@@ -159,6 +159,12 @@ impl Runner {
             ["size"] => {
                 let bytes = postcard::to_allocvec(world).expect("the state should serialize").len();
                 format!("the state takes less than {} KiB", (bytes / 1024 + 1).next_power_of_two())
+            }
+            ["cost", "of", name] => {
+                let cost = Explainer(world).job(self.jobs[name], false).and_then(|explanation| explanation.cost);
+                let cost = cost.expect("the job should be planned");
+                let max = cost.max.map_or("no maximum".into(), |max| format!("at most {max}"));
+                format!("{name}: {} credits for the stages planned so far, {max}", cost.planned)
             }
             ["why", name] => self.explanation(name),
             _ => panic!("cannot show {}", what.join(" ")),
