@@ -57,6 +57,7 @@ pub fn first_batch(
             label: "admin".into(),
             scopes: Scope::ALL.to_vec(),
             project: Some(PROJECT),
+            provider: None,
             expires_at: None,
             digest: genesis.admin_key,
         }

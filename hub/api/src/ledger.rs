@@ -1,7 +1,8 @@
 //! Account balances, statements and payouts.
 
 use crate::csv;
-use forge_event::named;
+use forge_event::{TransferId, named};
+use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -31,7 +32,7 @@ pub struct LedgerEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<String>,
     pub job: Option<String>,
-    /// The reference that the operator supplied when issuing or paying out credits.
+    /// The reference that the operator supplied when issuing, revoking or paying out credits.
     pub reference: Option<String>,
 }
 
@@ -79,7 +80,7 @@ pub struct TrialBalance {
     pub as_of_index: u64,
 }
 
-/// Credits issued to a project.
+/// Credits issued to a project, or revoked from it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Transfer {
     #[schema(example = "t9")]
@@ -96,22 +97,42 @@ pub struct Payout {
     pub id: String,
     pub provider: String,
     pub amount: String,
+    pub state: PayoutState,
     pub requested_at: String,
+    /// Null while the payout is pending.
+    pub settled_at: Option<String>,
+    /// The operator's reference for the payment. Null unless the payout was paid.
+    pub reference: Option<String>,
+    /// Why the operator declined the payout. Null unless it was returned.
+    pub reason: Option<String>,
 }
 
-named! {
-    /// How a payout was settled.
-    #[derive(ToSchema)]
-    pub enum PayoutState {
-        Paid = "paid",
-        Returned = "returned",
+impl Payout {
+    pub fn of(id: TransferId, payout: &PayoutRecord) -> Payout {
+        let (state, reference, reason) = match &payout.settled {
+            None => (PayoutState::Pending, None, None),
+            Some((_, Settlement::Paid { reference })) => (PayoutState::Paid, Some(reference.clone()), None),
+            Some((_, Settlement::Returned { reason })) => (PayoutState::Returned, None, Some(reason.clone())),
+        };
+        Payout {
+            id: id.to_string(),
+            provider: payout.provider.to_string(),
+            amount: payout.amount.to_string(),
+            state,
+            requested_at: payout.requested_at.to_string(),
+            settled_at: payout.settled.as_ref().map(|(at, _)| at.to_string()),
+            reference,
+            reason,
+        }
     }
 }
 
-/// A settled payout.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct SettledPayout {
-    #[schema(example = "t1900")]
-    pub id: String,
-    pub state: PayoutState,
+named! {
+    /// Whether and how a payout was settled.
+    #[derive(ToSchema)]
+    pub enum PayoutState {
+        Pending = "pending",
+        Paid = "paid",
+        Returned = "returned",
+    }
 }

@@ -171,8 +171,10 @@ pub struct Key {
     pub label: String,
     #[schema(value_type = Vec<schema::Scope>)]
     pub scopes: Vec<Scope>,
-    /// Null for a cluster key.
+    /// Null for a cluster key or a provider key.
     pub project: Option<String>,
+    /// Set for a provider key, which has no scopes.
+    pub provider: Option<String>,
     pub expires_at: Option<String>,
     pub state: KeyState,
 }
@@ -189,6 +191,7 @@ impl Key {
             label: key.label.clone(),
             scopes: key.scopes.clone(),
             project: key.project.map(|p| p.to_string()),
+            provider: key.provider.map(|p| p.to_string()),
             expires_at: key.expires_at.map(|t| t.to_string()),
             state,
         }
@@ -207,5 +210,6 @@ pub struct NewKey {
     #[schema(value_type = Vec<schema::Scope>)]
     pub scopes: Vec<Scope>,
     pub project: Option<String>,
+    pub provider: Option<String>,
     pub expires_at: Option<String>,
 }

@@ -41,6 +41,21 @@ pub fn project(body: &Value) -> Validated<ProjectCreated> {
 }
 
 request! {
+    /// Body of `PATCH /v1/projects/{id}`. A null or omitted field keeps its value.
+    pub struct ProjectChangeRequest {
+        /// Display name.
+        name: Option<String> = optional(line("research")),
+        /// Fair-share weight relative to other projects.
+        weight: Option<u16> = optional(Type::Integer(1..=1000)),
+    }
+}
+
+pub fn project_change(body: &Value, project: ProjectId) -> Validated<ProjectChanged> {
+    let ProjectChangeRequest { name, weight } = Request::read(body)?;
+    Ok(ProjectChanged { project, name, weight })
+}
+
+request! {
     /// Body of `PUT /v1/projects/{id}/quota`. A null or omitted field selects the default limit, if there is one.
     pub struct QuotaRequest {
         /// Maximum credits reserved at one time.
@@ -73,9 +88,9 @@ pub fn quota(body: &Value, project: ProjectId) -> Validated<QuotaSet> {
 }
 
 request! {
-    /// Body of `POST /v1/projects/{id}/credits`.
+    /// Body of `POST /v1/projects/{id}/credits` and of `POST /v1/projects/{id}/credits/revoke`.
     pub struct CreditsRequest {
-        /// Credits to issue.
+        /// Credits to issue or revoke.
         amount: String = required(formats::positive_credits()),
         /// Your reference for the ledger entry.
         reference: Option<String> = optional(line("invoice 1042")),
@@ -114,25 +129,28 @@ pub fn confirm(body: &Value) -> Validated<String> {
 request! {
     /// Body of `POST /v1/keys`.
     pub struct KeyRequest {
-        /// The project that owns the key. Omit it to create a cluster key.
-        project: Option<String> = optional(id::<ProjectId>("a project ID", "p7")),
+        /// ID or name of the project that owns the key. Omit it to create a cluster key or a provider key.
+        project: Option<String> = optional(line("p7")),
+        /// Creates a provider key, which can only manage this provider's agents and earnings.
+        provider: Option<String> = optional(id::<ProviderId>("a provider ID", "v12")),
         /// Display name.
         label: String = required(line("ci")),
-        /// The key's permissions.
-        scopes: Vec<String> = required(list(Type::Enum(&SCOPES), 1..=WORDS_MAX)),
+        /// The key's permissions. Required, except for a provider key, which has none.
+        scopes: Option<Vec<String>> = optional(list(Type::Enum(&SCOPES), 1..=WORDS_MAX)),
         /// Expiry time. By default the key does not expire.
         expires_at: Option<String> = optional(formats::time()),
     }
 }
 
-/// Returns the event with a zero digest, which the caller replaces once it has generated the secret.
-pub fn key(body: &Value) -> Validated<KeyCreated> {
-    let KeyRequest { project, label, scopes, expires_at } = Request::read(body)?;
-    let mut scopes: Vec<Scope> = scopes.iter().filter_map(|name| Scope::named(name)).collect();
+/// Returns the event and the project's ID or name. The caller fills in the event's project and digest.
+pub fn key(body: &Value) -> Validated<(KeyCreated, Option<String>)> {
+    let KeyRequest { project, provider, label, scopes, expires_at } = Request::read(body)?;
+    let mut scopes: Vec<Scope> = scopes.iter().flatten().filter_map(|name| Scope::named(name)).collect();
     scopes.sort();
     scopes.dedup();
     let expires_at = expires_at.map(|time| text::time(&time).expect("the time passed validation"));
-    Ok(KeyCreated { label, scopes, project: project.as_deref().map(valid), expires_at, digest: Digest::default() })
+    let provider = provider.as_deref().map(valid);
+    Ok((KeyCreated { label, scopes, project: None, provider, expires_at, digest: Digest::default() }, project))
 }
 
 request! {
@@ -221,7 +239,8 @@ mod tests {
 
     #[test]
     fn key_requires_known_scopes() {
-        let key = key(&json!({"project": "p3", "label": "ci", "scopes": ["jobs:write", "jobs:read"]})).expect("valid");
+        let (key, _) =
+            key(&json!({"project": "p3", "label": "ci", "scopes": ["jobs:write", "jobs:read"]})).expect("valid");
         assert_eq!(key.scopes, [Scope::JobsRead, Scope::JobsWrite]);
         let faults = super::key(&json!({"label": "ci", "scopes": ["jobs:wriet"]})).expect_err("misspelled scope");
         assert_eq!(faults[0].fix.as_deref(), Some("did you mean `jobs:write`?"));

@@ -168,6 +168,7 @@ fn small_bodies_match_golden_files() {
         label: "ci".into(),
         scopes: vec![Scope::JobsRead],
         project: Some("p3".into()),
+        provider: None,
         expires_at: None,
     };
     golden("key-created", &value_of(&new_key));

@@ -41,8 +41,8 @@ pub struct Global {
     /// Path to the cluster's CA certificate, in PEM format (overrides the context)
     #[arg(long, global = true, env = "FORGE_CA", help_heading = GLOBAL)]
     pub ca: Option<String>,
-    /// Act on behalf of another project (requires cluster:admin)
-    #[arg(long, global = true, value_name = "ID", help_heading = GLOBAL)]
+    /// Act on behalf of another project, given by ID or name (requires cluster:admin)
+    #[arg(long, global = true, value_name = "PROJECT", help_heading = GLOBAL)]
     pub in_project: Option<String>,
     /// Query a past state: an event index, a timestamp, a date, or a duration such as 2h (two hours ago)
     #[arg(long, global = true, value_name = "WHEN", value_parser = point_in_time, help_heading = GLOBAL)]

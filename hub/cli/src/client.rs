@@ -126,7 +126,7 @@ pub struct Client {
     current: AtomicUsize,
     /// Node URLs most recently advertised by the cluster.
     discovered: Mutex<Vec<String>>,
-    project: Option<String>,
+    project: OnceLock<String>,
     /// The value of `--at`.
     at: Option<String>,
     deadline: OnceLock<Instant>,
@@ -182,7 +182,7 @@ impl Client {
             nodes,
             current: 0.into(),
             discovered: Mutex::default(),
-            project: global.in_project.clone(),
+            project: global.in_project.clone().map_or_else(OnceLock::new, OnceLock::from),
             at: global.at.clone(),
             deadline: OnceLock::new(),
             idempotency_keys: IdempotencyKeys::new(global.idempotency_key.clone()),
@@ -194,6 +194,11 @@ impl Client {
         if let Some(limit) = limit {
             let _ = self.deadline.set(Instant::now() + limit);
         }
+    }
+
+    /// Makes the remaining requests in `project`, unless a project is already selected.
+    pub fn select_project(&self, project: &str) {
+        self.project.get_or_init(|| project.into());
     }
 
     /// Suppresses hints, for commands that take over the terminal.
@@ -403,7 +408,7 @@ impl Client {
     fn url(&self, node: &str, path: &str) -> String {
         // Blobs are immutable, so `--at` does not apply to them.
         let at = self.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
-        self::path(&format!("{node}{path}"), &[("project", self.project.clone()), ("at", at)])
+        self::path(&format!("{node}{path}"), &[("project", self.project.get().cloned()), ("at", at)])
     }
 
     fn headers(&self) -> HeaderMap {

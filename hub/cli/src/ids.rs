@@ -72,6 +72,30 @@ impl Resource {
     }
 }
 
+/// Resolves an optional provider argument, which can be omitted if the API key sees only one provider.
+pub async fn provider(client: &Client, text: Option<&str>) -> Result<String, Failure> {
+    if let Some(text) = text {
+        return PROVIDER.find(client, text).await;
+    }
+    match client.list::<Named>("/v1/providers", 2).await?.data.as_slice() {
+        [only] => Ok(only.id.clone()),
+        [] => Err(Failure::not_found("no providers found").with_fix("create one with `forge provider create NAME`")),
+        _ => Err(Failure::usage("no provider given").with_fix("name one of those in `forge provider list`")),
+    }
+}
+
+/// Resolves the subject of an event or account. Any ID is passed through, and anything else is a project's name.
+pub async fn subject(client: &Client, text: Option<String>) -> Result<Option<String>, Failure> {
+    let is_id = |text: &str| {
+        let number = text.strip_prefix(|letter: char| letter.is_ascii_lowercase());
+        number.is_some_and(|number| number.parse::<u64>().is_ok())
+    };
+    match text {
+        Some(name) if !is_id(&name) => PROJECT.find(client, &name).await.map(Some),
+        id => Ok(id),
+    }
+}
+
 /// Resolves a job or shard argument, such as `j1842.17`, `last.17` or `ocean.17`.
 pub async fn job_or_shard(client: &Client, text: &str) -> Result<String, Failure> {
     if text.parse::<ShardId>().is_ok() {

@@ -1,6 +1,6 @@
 //! Converts an NDJSON export of the log into an [hledger](https://hledger.org) journal.
 
-use forge_api::event::LogEntry;
+use forge_api::event::{EventData, LogEntry};
 
 /// A streaming converter. Each event that moves credits becomes one transaction.
 #[derive(Debug, Default)]
@@ -28,6 +28,12 @@ fn transaction(event: &LogEntry) -> Option<String> {
     let (date, time) = event.at.split_once('T')?;
     let subject = event.subject.as_deref().unwrap_or_default();
     let mut lines = format!("{date} * ({}) {} | {subject}  ; time:{time}\n", event.index, event.r#type);
+    if let EventData::PayoutConfirmed { payout, .. } = &payload {
+        lines.push_str(&format!("    ; payout: {payout}\n"));
+    }
+    if let Some(reference) = payload.reference() {
+        lines.push_str(&format!("    ; reference: {reference}\n"));
+    }
     for entry in payload.entries() {
         lines.push_str(&format!("    {:<32}{:>24} credits\n", entry.account, entry.amount));
     }
@@ -57,5 +63,13 @@ mod tests {
         let expected = "2026-12-20 * (9) credit.held | j7  ; time:09:00:01.000Z\n    project:p4:available                           \
             -2.500000 credits\n    job:j7:escrow                                   2.500000 credits\n\n";
         assert_eq!(String::from_utf8_lossy(&written), expected);
+
+        let paid = json!({"payout": "t11", "amount": "1.000000", "reference": "bank 4711", "entries": [
+            {"account": "provider:v8:payable", "amount": "-1.000000"},
+            {"account": "equity:issued", "amount": "1.000000"},
+        ]});
+        let written = journal.convert(line(12, "payout.confirmed", paid).as_bytes());
+        let written = String::from_utf8_lossy(&written);
+        assert!(written.contains("\n    ; payout: t11\n    ; reference: bank 4711\n    provider:v8"), "{written}");
     }
 }

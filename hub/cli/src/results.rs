@@ -19,6 +19,8 @@ type Lines = Vec<(String, String)>;
 /// Returns the report for `document`, the result of job `id`, and the job's inputs, which name some outputs.
 pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Report, Vec<InputFile>), Failure> {
     let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    // An operator can ask for any project's job, and its files are blobs of that project.
+    client.select_project(&job.project);
     let report = forge_api::report::of(&job, document).ok_or_else(|| {
         Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
             .with_fix("use the same version as the hub, or print the raw result with `-o json`")

@@ -115,10 +115,11 @@ pub fn link(url: &str, text: impl Render) -> Markup {
 
 /// Renders the ID of a job, agent or provider, linked to its page if the user may open it.
 pub fn id_link(session: &Session, id: &str) -> Markup {
+    let sees_agents = session.is_provider() || session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]);
     let collection = match id.chars().next() {
         Some('j') => "jobs",
-        Some('a') if session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]) => "agents",
-        Some('v') if session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]) => "providers",
+        Some('a') if sees_agents => "agents",
+        Some('v') if sees_agents => "providers",
         _ => return html! { span class="id" { (id) } },
     };
     html! { a class="id" href={ "/" (collection) "/" (id) } { (id) } }

@@ -20,6 +20,9 @@ const TABS: [(&str, &str, &[Scope]); 6] = [
     ("/cluster", "Cluster", &[Scope::ClusterAdmin, Scope::AuditRead]),
 ];
 
+/// The tabs of a provider key: path and label.
+const PROVIDER_TABS: [(&str, &str); 3] = [("/agents", "Agents"), ("/providers", "Earnings"), ("/log", "Log")];
+
 /// The content of a page, without the layout.
 pub struct Page<'p> {
     pub title: &'p str,
@@ -36,14 +39,14 @@ pub struct Page<'p> {
 pub fn page(session: &Session, page: Page<'_>) -> Response {
     let Page { title, tab, command, is_live, main } = page;
     let is_live = is_live && session.past.is_none();
+    let tabs = TABS.iter().filter(|(.., scopes)| session.may(scopes)).map(|(path, name, _)| (*path, *name));
+    let tabs = if session.is_provider() { PROVIDER_TABS.to_vec() } else { tabs.collect() };
     let header = html! {
         header class="navbar" {
             (brand())
             nav aria-label="Main" {
-                @for (path, name, scopes) in TABS {
-                    @if session.may(scopes) {
-                        a href=(path) aria-current=[(path == tab).then_some("page")] { (name) }
-                    }
+                @for (path, name) in tabs {
+                    a href=(path) aria-current=[(path == tab).then_some("page")] { (name) }
                 }
             }
             span class="log-index" title={ "Log index on node " (session.version.node) } {
@@ -117,12 +120,13 @@ fn brand() -> Markup {
 /// Renders the user menu: current API key, project switcher, theme and logout.
 fn menu(session: &Session) -> Markup {
     let Session { key, project, projects, path, .. } = session;
+    let selected = project.as_ref().map(|project| &project.id);
     html! {
         details class="menu" {
-            summary { (project.name) }
+            summary { (project.as_ref().map_or(&key.label, |project| &project.name)) }
             div {
                 p class="muted" { "API key: " (key.label) " (" (key.id) ")" }
-                p { "Available credits: " (credits(&project.available)) }
+                @if let Some(project) = project { p { "Available credits: " (credits(&project.available)) } }
                 form method="post" action="/settings" {
                     input type="hidden" name="back" value=(path);
                     @if !projects.is_empty() {
@@ -130,7 +134,7 @@ fn menu(session: &Session) -> Markup {
                             "Project"
                             select name="project" {
                                 @for one in projects {
-                                    option value=(one.id) selected[one.id == project.id] {
+                                    option value=(one.id) selected[Some(&one.id) == selected] {
                                         (one.name) " (" (one.id) ")"
                                     }
                                 }

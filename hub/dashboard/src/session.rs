@@ -10,10 +10,11 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::cluster::Version;
+use forge_api::job::Job;
 use forge_api::page::Page;
 use forge_api::project::{Key, Project};
 use forge_api::{Code, Problem, key, text};
-use forge_event::{ProjectId, Scope};
+use forge_event::{JobId, ProjectId, Scope};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ const CLUSTER_CHARS: usize = 8;
 pub struct Session {
     pub api: Api,
     pub key: Key,
-    /// The selected project.
-    pub project: Project,
+    /// The selected project; `None` for a provider key.
+    pub project: Option<Project>,
     /// Options for the project switcher, up to about 500. Empty if the key can see only one project.
     pub projects: Vec<Project>,
     pub version: Version,
@@ -41,6 +42,16 @@ pub struct Session {
 }
 
 impl Session {
+    /// Returns the selected project, for a page that needs one.
+    pub fn require_project(&self) -> Result<&Project, Problem> {
+        self.project.as_ref().ok_or_else(|| Problem::new(Code::Forbidden, "a provider key has no access to projects"))
+    }
+
+    /// Returns whether the key is a provider key, which has no scopes and sees only its provider's agents and earnings.
+    pub fn is_provider(&self) -> bool {
+        self.key.provider.is_some()
+    }
+
     /// Returns whether to offer actions that need `scope`. Past states are read-only.
     pub fn may_change(&self, scope: Scope) -> bool {
         self.past.is_none() && self.may(&[scope])
@@ -72,7 +83,14 @@ impl FromRequestParts<Arc<Site>> for Session {
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
         let mut projects = api.get::<Page<Project>>("/v1/projects?limit=500").await?.data;
-        let chosen = cookie(&parts.headers, &names.project).or(key.project.as_deref());
+        // An operator can open any project's job, and its pages then show that project.
+        let job = job_of_page(parts.uri.path()).filter(|_| projects.len() > 1);
+        let job: Option<Job> = match job {
+            Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
+            None => None,
+        };
+        let chosen = job.as_ref().map(|job| job.project.as_str());
+        let chosen = chosen.or(cookie(&parts.headers, &names.project)).or(key.project.as_deref());
         let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
         // The selected project may be beyond the first page of the list.
         if let Some(id) = chosen.and_then(|id| id.parse::<ProjectId>().ok())
@@ -82,8 +100,11 @@ impl FromRequestParts<Arc<Site>> for Session {
         }
         let project = projects.iter().find(|project| is_chosen(project)).or(projects.first()).cloned();
         let no_project = || Problem::new(Code::NotFound, "this API key has no project; log in with a project key");
-        let project = project.ok_or_else(no_project)?;
-        api.project = (key.project.as_deref() != Some(&project.id)).then(|| project.id.clone());
+        let (collection, owner) = match (&project, &key.provider) {
+            (Some(project), _) => ("projects", project.id.clone()),
+            (None, provider) => ("providers", provider.clone().ok_or_else(no_project)?),
+        };
+        api.project = project.as_ref().map(|project| project.id.clone()).filter(|id| key.project.as_ref() != Some(id));
         let zone = cookie(&parts.headers, "forge-zone");
         let (mut project, mut index, mut clock, mut past) = (project, index, Clock::new((node.now)(), zone), None);
         // An exported log is always shown as a past state, by default at its last event.
@@ -91,13 +112,13 @@ impl FromRequestParts<Arc<Site>> for Session {
         if let Some(requested) = requested {
             let mut at = clock.parse_at(&requested);
             api.at = Some(at.clone());
-            let path = format!("/v1/projects/{}", project.id);
+            let path = format!("/v1/{collection}/{owner}");
             let mut response = api.get_raw(&path).await;
             if let Err(problem) = &response
                 && matches!(problem.code, Code::NotYetCreated | Code::NotFound)
             {
-                // Clamp to the creation of the project. Its ID is the index of the event that created it.
-                at = project.id.trim_start_matches('p').to_string();
+                // Clamp to the creation of the project or provider. Its ID is the index of the event that created it.
+                at = owner.trim_start_matches(['p', 'v']).to_string();
                 api.at = Some(at.clone());
                 response = api.get_raw(&path).await;
             }
@@ -107,7 +128,9 @@ impl FromRequestParts<Arc<Site>> for Session {
             index = header("forge-log-index").parse().unwrap_or(index);
             let time = text::time(header("forge-log-time")).unwrap_or(clock.now);
             clock = Clock::new(time, zone);
-            project = api::json(response).await?;
+            if project.is_some() {
+                project = Some(api::json(response).await?);
+            }
             past = Some(PointInTime { at, time, is_export: node.is_export });
         }
         Ok(Session {
@@ -123,6 +146,11 @@ impl FromRequestParts<Arc<Site>> for Session {
             path: parts.uri.path_and_query().map_or("/", |path| path.as_str()).into(),
         })
     }
+}
+
+/// Returns the job that a page or form is about.
+fn job_of_page(path: &str) -> Option<JobId> {
+    path.strip_prefix("/jobs/")?.split('/').next()?.parse().ok()
 }
 
 /// Cookie names for one cluster. They include its ID because browsers share cookies across all ports of a host.

@@ -66,7 +66,7 @@ impl ConcurrencyLimits {
     /// 429 if none is available.
     pub fn acquire_in_project(&self, project: Option<ProjectId>) -> Result<OwnedSemaphorePermit, ApiError> {
         let full = |_| {
-            let who = project.map_or_else(|| "cluster keys".into(), |project| format!("project {project}"));
+            let who = if project.is_some() { "this key's project or provider" } else { "cluster keys" };
             let most = WAITERS_MAX / PROJECT_DIVISOR;
             let detail = format!(
                 "limit of {most} long polls and event streams per node reached for {who}; close some and try again"
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(held.len(), 2048);
         let rejected = limits.acquire_in_project(greedy).expect_err("the limit is exceeded").0;
         assert_eq!(rejected.code, Code::RateLimited);
-        assert!(rejected.detail.contains("2048") && rejected.detail.contains("project p4"), "{}", rejected.detail);
+        assert!(rejected.detail.contains("2048") && rejected.detail.contains("key's project"), "{}", rejected.detail);
         assert!(limits.acquire_in_project(other).is_ok() && limits.acquire_in_project(None).is_ok());
         held.pop();
         assert!(limits.acquire_in_project(greedy).is_ok(), "a permit was released");

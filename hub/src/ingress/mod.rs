@@ -3,6 +3,7 @@
 //! Every request passes through `middleware.rs`. Handlers live in `routes/` and authenticate through the extractor in
 //! `request.rs`.
 
+mod access;
 mod body_drain;
 mod concurrency;
 mod connections;

@@ -11,6 +11,8 @@ use std::collections::{HashMap, HashSet};
 
 /// Accepted by every operation.
 const COMMON: [&str; 2] = ["project", "consistency"];
+/// Listed in place of a scope by the operations that a provider key may call. Their handlers limit what it sees.
+const PROVIDER_KEY: &str = "provider";
 const COUNT_MAX: usize = 128;
 
 /// An operation as declared in the OpenAPI document.
@@ -18,6 +20,8 @@ pub struct Operation {
     parameters: Vec<Parameter>,
     /// The key needs at least one of these scopes. If empty, any key is allowed.
     pub scopes: Vec<Scope>,
+    /// Whether a provider key, which has no scopes, is allowed as well.
+    pub allows_providers: bool,
 }
 
 struct Parameter {
@@ -55,7 +59,8 @@ fn operation(path: &str, method: &str, described: &Value) -> Operation {
         let is_text = schema.get("type").is_some_and(|kind| kind == "string") && schema.len() == 1;
         Some(Parameter { name: parameter["name"].as_str()?.into(), is_text })
     });
-    let scopes = list("security").filter_map(|scheme| scheme["key"][0].as_str());
+    let names = || list("security").filter_map(|scheme| scheme["key"][0].as_str());
+    let scopes = names().filter(|name| *name != PROVIDER_KEY);
     let mut scopes: Vec<Scope> = scopes.map(|name| Scope::named(name).expect("documented scopes exist")).collect();
     // Cluster administrators may also view agents.
     if scopes == [Scope::AgentsAdmin] && method == "get" {
@@ -65,7 +70,7 @@ fn operation(path: &str, method: &str, described: &Value) -> Operation {
     if path.starts_with("/v1/projects/") {
         scopes.clear();
     }
-    Operation { parameters: parameters.collect(), scopes }
+    Operation { parameters: parameters.collect(), scopes, allows_providers: names().any(|name| name == PROVIDER_KEY) }
 }
 
 /// Returns a request's query parameters as name-value pairs.

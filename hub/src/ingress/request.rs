@@ -1,5 +1,6 @@
 //! The extractor for authenticated requests: API key, parameters, body and read consistency.
 
+use super::access::Access;
 use super::middleware::{Caller, Deadline, RequestKind};
 use super::query;
 use super::response::{self, ApiError};
@@ -14,6 +15,7 @@ use axum::response::Response;
 use forge_api::{Code, Problem, fields, fingerprint, key};
 use forge_event::*;
 use forge_projections::jobs::Job;
+use forge_projections::tenants::Key;
 use forge_projections::{Command, CommandError, Committed, Rejection, World};
 use futures::TryStreamExt;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -46,8 +48,11 @@ pub struct ApiRequest {
     pub deadline: Instant,
     parameters: Vec<(String, String)>,
     scopes: Vec<Scope>,
-    /// The key's project, or `None` for a cluster key.
+    /// The key's project, or `None` for a cluster key or a provider key.
     pub key_project: Option<ProjectId>,
+    pub access: Access,
+    /// Whose share of the node's streams and replays the request uses. See [`Key::tenant`].
+    pub tenant: Option<ProjectId>,
     /// Held by long polls to count them against their project's limit.
     _long_poll: Option<OwnedSemaphorePermit>,
 }
@@ -66,7 +71,8 @@ impl FromRequestParts<RestState> for ApiRequest {
             rest.hub.barrier_for_unknown_key().await?;
             checked = check().0;
         }
-        let (scopes, key_project) = checked.map_err(unauthenticated)?;
+        let key = checked.map_err(unauthenticated)?;
+        let (key_project, access, tenant) = (key.project, Access::of(&key), key.tenant());
         let (remaining, counted) = rest.rate_limits.count(presented.id, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.set_key(presented.id);
@@ -74,13 +80,13 @@ impl FromRequestParts<RestState> for ApiRequest {
         }
         counted?;
         let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
-        let long_poll = is_long_poll.then(|| rest.concurrency.acquire_in_project(key_project)).transpose()?;
+        let long_poll = is_long_poll.then(|| rest.concurrency.acquire_in_project(tenant)).transpose()?;
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
         let operation = rest.operations.find(parts);
         let parameters = query::read(&parts.uri, operation)?;
-        let request = ApiRequest {
+        let mut request = ApiRequest {
             rest: rest.clone(),
             method: parts.method.clone(),
             path: parts.uri.path().to_string(),
@@ -88,13 +94,22 @@ impl FromRequestParts<RestState> for ApiRequest {
             key: presented.id,
             deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
             parameters,
-            scopes,
+            scopes: key.scopes,
             key_project,
+            access,
+            tenant,
             _long_poll: long_poll,
         };
         match operation {
+            Some(operation) if operation.allows_providers && access.provider.is_some() => {}
             Some(operation) if !operation.scopes.is_empty() => request.require_scope(&operation.scopes)?,
             _ => {}
+        }
+        // Handlers see only IDs, so a name means the same project in past states, page tokens and retries.
+        if let Some((_, project)) = request.parameters.iter_mut().find(|(name, _)| name == "project")
+            && !project.is_empty()
+        {
+            *project = rest.hub.read(|world| access.project(world, project))?.to_string();
         }
         Ok(request)
     }
@@ -120,12 +135,8 @@ fn unauthenticated(ended: Option<KeyId>) -> Problem {
     Problem::new(Code::Unauthenticated, detail)
 }
 
-/// Returns the key's scopes and project. The error holds the key's id if it has been revoked or has expired.
-fn check_key(
-    world: &World,
-    presented: &key::ApiKey,
-    now: Timestamp,
-) -> Result<(Vec<Scope>, Option<ProjectId>), Option<KeyId>> {
+/// Returns the key. The error holds the key's id if it has been revoked or has expired.
+fn check_key(world: &World, presented: &key::ApiKey, now: Timestamp) -> Result<Key, Option<KeyId>> {
     let digest = key::digest(&presented.secret);
     let known = world.tenants.key(presented.id).ok_or(None)?;
     if !key::digests_equal(&known.digest, &digest) {
@@ -134,7 +145,7 @@ fn check_key(
     if !known.is_live(now.max(world.at)) {
         return Err(Some(presented.id));
     }
-    Ok((known.scopes.clone(), known.project))
+    Ok(known.clone())
 }
 
 async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
@@ -212,7 +223,8 @@ impl ApiRequest {
         }
         let names = |scopes: &[Scope]| scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(" or ");
         let has = self.scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(", ");
-        let detail = format!("requires scope {}, but key {} has {has}", names(any), self.key);
+        let has = if self.access.provider.is_some() { "is a provider key".into() } else { format!("has {has}") };
+        let detail = format!("requires scope {}, but key {} {has}", names(any), self.key);
         Err(Problem::new(Code::Forbidden, detail).with("missing_scope", any.first().map(|s| s.name())).into())
     }
 
@@ -242,22 +254,21 @@ impl ApiRequest {
 
     fn requested_project_in(&self, world: &World) -> Result<Option<ProjectId>, ApiError> {
         let Some(text) = self.parameter("project") else { return Ok(None) };
-        let project: ProjectId = text.parse().map_err(|e| Problem::bad_parameter("project", e))?;
-        let may = self.key_project == Some(project) || self.has_scope(Scope::ClusterAdmin);
-        let exists = may && world.tenants.project(project).is_some();
+        let project = self.access.project(world, text)?;
+        let exists = world.tenants.project(project).is_some();
         if exists { Ok(Some(project)) } else { Err(Problem::not_found(format!("project {text}")).into()) }
     }
 
     /// Looks up a job by id.
     ///
     /// # Errors
-    /// 404 if it does not exist or belongs to another project.
+    /// 404 if it does not exist, the key cannot access its project, or `?project=` names another.
     pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
         let missing = || Problem::not_found(format!("job {id}"));
         let number: JobId = id.parse().map_err(|_| missing())?;
         let job = world.jobs.get(number).ok_or_else(missing)?;
         let is_visible = match self.requested_project_in(world) {
-            Ok(requested) => requested.or(self.key_project) == Some(job.project()),
+            Ok(requested) => requested.map_or(self.access.sees_project(job.project()), |p| p == job.project()),
             Err(_) => false,
         };
         if is_visible { Ok((number, job)) } else { Err(missing()) }

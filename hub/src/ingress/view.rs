@@ -65,7 +65,7 @@ impl View {
             Moment::Event(_) => true,
             Moment::Time(time) => self.hub.read(|world| world.at > time),
         };
-        let world = state_at(&request.rest.past, request.key_project, moment).await?;
+        let world = state_at(&request.rest.past, request.tenant, moment).await?;
         let time = match moment {
             Moment::Event(_) => world.at,
             Moment::Time(time) => time,

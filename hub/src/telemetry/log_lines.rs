@@ -77,7 +77,10 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::NodeRemoved(e) => line!(info, index, "node removed", node = %e.node, key),
         Event::KeyCreated(e) => {
             let created = KeyId::from_event(index);
-            line!(info, index, "API key created", %created, label = e.label, key);
+            line!(info, index, "API key created", %created, label = e.label, provider = e.provider.map(display), key);
+        }
+        Event::ProjectChanged(e) => {
+            line!(info, index, "project changed", project = %e.project, name = e.name, weight = e.weight, key);
         }
         Event::KeyRevoked(e) => line!(info, index, "API key revoked", revoked = %e.key, key),
         _ => {}
@@ -151,6 +154,10 @@ fn log_credit_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::CreditsIssued(e) => {
             let (project, credits) = (e.project, e.amount);
             line!(info, index, "credits issued", %project, %credits, reference = e.reference, key);
+        }
+        Event::CreditsRevoked(e) => {
+            let (project, credits) = (e.project, e.amount);
+            line!(info, index, "credits revoked", %project, %credits, reference = e.reference, key);
         }
         Event::PayoutRequested(e) => {
             let payout = TransferId::from_event(index);

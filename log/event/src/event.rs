@@ -82,6 +82,7 @@ events! {
     StateRooted Decision "state.rooted",
 
     ProjectCreated Fact(ClusterAdmin) "project.created",
+    ProjectChanged Fact(ClusterAdmin) "project.changed",
     QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
     KeyCreated Fact(ClusterAdmin) "key.created",
     KeyRevoked Fact(ClusterAdmin) "key.revoked",
@@ -137,6 +138,7 @@ events! {
 
     PricesChanged Fact(ClusterAdmin) "prices.changed",
     CreditsIssued Fact(ClusterAdmin) "credits.issued",
+    CreditsRevoked Fact(ClusterAdmin) "credits.revoked",
     CreditHeld Decision "credit.held" (job),
     CreditAccrued Decision "credit.accrued" (job),
     CreditVoided Decision "credit.voided" (job),

@@ -29,6 +29,14 @@ pub struct CreditsIssued {
     pub reference: String,
 }
 
+/// An operator takes back some of a project's available credits. This reverses [`CreditsIssued`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct CreditsRevoked {
+    pub project: ProjectId,
+    pub amount: Credits,
+    pub reference: String,
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditHeld {
     pub job: JobId,

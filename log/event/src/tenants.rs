@@ -18,6 +18,15 @@ pub struct ProjectCreated {
     pub weight: u16,
 }
 
+/// Changes a project's settings. Where a field is `None`, the setting is kept.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProjectChanged {
+    pub project: ProjectId,
+    pub name: Option<String>,
+    /// Applies to the shards that are assigned from now on.
+    pub weight: Option<u16>,
+}
+
 /// A project's limits. Where a field is `None`, the hub's default applies, if there is one.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Quota {
@@ -68,10 +77,12 @@ impl Scope {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct KeyCreated {
     pub label: String,
-    /// Sorted and deduplicated.
+    /// Sorted and deduplicated. Empty for a provider key.
     pub scopes: Vec<Scope>,
-    /// `None` for a cluster-wide key.
+    /// `None` for a cluster-wide key or a provider key.
     pub project: Option<ProjectId>,
+    /// Set for a provider key, which can only manage this provider's agents and earnings.
+    pub provider: Option<ProviderId>,
     pub expires_at: Option<Timestamp>,
     /// BLAKE3 of the secret, in `derive_key` mode.
     pub digest: Digest,

@@ -119,6 +119,7 @@ event_data! { |e, cx|
     }
 
     ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
+    ProjectChanged "project.changed" { name: Option<String>, weight: Option<u16> }
     QuotaSet "quota.set" {
         credits: Option<String> = e.quota.credits.export(),
         shards: Option<u64> = e.quota.shards,
@@ -131,7 +132,8 @@ event_data! { |e, cx|
         replaces: Option<EventIndex>,
     }
     KeyCreated "key.created" {
-        label: String, scopes: Vec<Scope>, project: Option<String>, expires_at: Option<String>, digest: Digest,
+        label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,
+        expires_at: Option<String>, digest: Digest,
     }
     KeyRevoked "key.revoked" { key: String }
     // The uploader is omitted, because it would show clients which attempts are spot checks.
@@ -254,6 +256,7 @@ event_data! { |e, cx|
         payout: Rate, fee: Rate, verification: Rate,
             }
     CreditsIssued "credits.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
+    CreditsRevoked "credits.revoked" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
     CreditHeld "credit.held" {
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
@@ -299,6 +302,7 @@ impl EventData {
     pub fn entries(&self) -> &[LedgerPosting] {
         match self {
             EventData::CreditsIssued { entries, .. }
+            | EventData::CreditsRevoked { entries, .. }
             | EventData::CreditHeld { entries, .. }
             | EventData::CreditAccrued { entries, .. }
             | EventData::CreditVoided { entries, .. }
@@ -309,6 +313,16 @@ impl EventData {
             | EventData::CreditShared { entries, .. }
             | EventData::PayoutConfirmed { entries, .. } => entries,
             _ => &[],
+        }
+    }
+
+    /// The operator's reference for a transfer, such as an invoice number, if one was given.
+    pub fn reference(&self) -> Option<&str> {
+        match self {
+            EventData::CreditsIssued { reference, .. }
+            | EventData::CreditsRevoked { reference, .. }
+            | EventData::PayoutConfirmed { reference, .. } => Some(reference.as_str()).filter(|text| !text.is_empty()),
+            _ => None,
         }
     }
 }

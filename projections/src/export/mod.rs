@@ -150,6 +150,8 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::PayoutConfirmed(e) => e.provider.to_string(),
         Event::PayoutReturned(e) => e.provider.to_string(),
         Event::CreditsIssued(e) => e.project.to_string(),
+        Event::CreditsRevoked(e) => e.project.to_string(),
+        Event::ProjectChanged(e) => e.project.to_string(),
         Event::QuotaSet(e) => e.project.to_string(),
         Event::BlobRecorded(e) => e.project.to_string(),
         // Effect events carry the job ID in `data`.

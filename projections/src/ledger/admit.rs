@@ -1,6 +1,6 @@
 //! Admission of facts about prices, credits and payouts.
 
-use super::{Account, Ledger, Payout};
+use super::{Account, Ledger, Payout, Settlement};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::format;
@@ -13,14 +13,8 @@ impl Ledger {
     pub(crate) fn admit(&self, event: &Event, adapters: &dyn Adapters) -> Admitted {
         match event {
             Event::PricesChanged(e) => self.admit_prices(e, adapters),
-            Event::CreditsIssued(e) => {
-                ensure(e.amount.0 > 0 && e.amount <= CREDITS_MAX, || {
-                    Rejection::out_of_range("/amount", "must be positive and at most 2^100 micro-credits")
-                })?;
-                ensure(e.reference.len() <= NAME_BYTES_MAX, || {
-                    Rejection::out_of_range("/reference", "must be at most 255 bytes long")
-                })
-            }
+            Event::CreditsIssued(e) => check_transfer(e.amount, &e.reference),
+            Event::CreditsRevoked(e) => self.admit_revocation(e),
             Event::PayoutRequested(e) => self.admit_payout(e),
             Event::PayoutConfirmed(e) => {
                 check_name("/reference", &e.reference)?;
@@ -49,6 +43,18 @@ impl Ledger {
         })
     }
 
+    fn admit_revocation(&self, e: &CreditsRevoked) -> Admitted {
+        check_transfer(e.amount, &e.reference)?;
+        let available = self.available(e.project);
+        ensure(e.amount <= available, || {
+            let mut detail = format!("project {} has only {available} credits available", e.project);
+            if let reserved @ Credits(1..) = self.escrow(e.project) {
+                detail += &format!("; another {reserved} are reserved until its active jobs finish or are cancelled");
+            }
+            Rejection::out_of_range("/amount", detail)
+        })
+    }
+
     fn admit_payout(&self, e: &PayoutRequested) -> Admitted {
         let payable = self.payable(e.provider);
         ensure(e.amount.0 > 0 && e.amount <= payable, || {
@@ -58,12 +64,27 @@ impl Ledger {
             }
             Rejection::out_of_range("/amount", detail)
         })?;
-        let Some((open, _)) = self.payouts().find(|(_, payout)| payout.provider == e.provider) else { return Ok(()) };
+        let Some((open, _)) = self.pending_payout(e.provider) else { return Ok(()) };
         let reason = format!("payout {open} of provider {} is still waiting for an operator", e.provider);
         Err(Rejection::invalid_transition("request another payout", reason))
     }
 
     fn require_payout(&self, id: TransferId, matches: impl Fn(&Payout) -> bool) -> Admitted {
-        ensure(self.payout(id).is_some_and(matches), || Rejection::not_found(id))
+        let payout = self.payout(id).filter(|payout| matches(payout)).ok_or_else(|| Rejection::not_found(id))?;
+        let reason = match &payout.settled {
+            None => return Ok(()),
+            Some((_, Settlement::Paid { reference })) => format!("it was already paid, with reference `{reference}`"),
+            Some((_, Settlement::Returned { .. })) => "it was already returned".into(),
+        };
+        Err(Rejection::invalid_transition("settle the payout", reason))
     }
+}
+
+fn check_transfer(amount: Credits, reference: &str) -> Admitted {
+    ensure(amount.0 > 0 && amount <= CREDITS_MAX, || {
+        Rejection::out_of_range("/amount", "must be positive and at most 2^100 micro-credits")
+    })?;
+    ensure(reference.len() <= NAME_BYTES_MAX, || {
+        Rejection::out_of_range("/reference", "must be at most 255 bytes long")
+    })
 }

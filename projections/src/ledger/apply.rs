@@ -1,7 +1,7 @@
 //! State transitions of the ledger.
 
 use super::account::Split;
-use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout};
+use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout, Settlement};
 use crate::adapter::ShardCosts;
 use crate::agents::Agents;
 use crate::cluster::Now;
@@ -44,17 +44,27 @@ impl Ledger {
                 self.earnings.get_or_default(agents[e.agent].provider).earned -= e.amount.0;
             }
             Event::PayoutRequested(e) => {
-                self.payouts.insert(transfer, Payout { provider: e.provider, amount: e.amount, requested_at: now.at });
+                let payout = Payout { provider: e.provider, amount: e.amount, requested_at: now.at, settled: None };
+                self.payouts.insert(transfer, payout);
+                self.pending_payouts.insert(e.provider, transfer);
             }
             Event::PayoutConfirmed(e) => {
-                self.payouts.remove(&e.payout);
+                self.settle(e.payout, now.at, Settlement::Paid { reference: e.reference.clone() });
                 self.earnings.get_or_default(e.provider).paid += e.amount.0;
             }
-            Event::PayoutReturned(e) => drop(self.payouts.remove(&e.payout)),
+            Event::PayoutReturned(e) => {
+                self.settle(e.payout, now.at, Settlement::Returned { reason: e.reason.clone() })
+            }
             _ => {}
         }
         self.post(&entries, jobs);
         entries
+    }
+
+    fn settle(&mut self, id: TransferId, at: Timestamp, settlement: Settlement) {
+        let payout = self.payouts.get_mut(&id).expect("admitted with this payout");
+        payout.settled = Some((at, settlement));
+        self.pending_payouts.remove(&payout.provider);
     }
 
     fn post(&mut self, entries: &[Entry], jobs: &Jobs) {

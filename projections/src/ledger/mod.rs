@@ -23,6 +23,7 @@ use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
 use account::{Split, transfer};
 use alloc::collections::BTreeMap;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 use holdback::Holdback;
@@ -50,12 +51,21 @@ pub struct Earnings {
     pub paid: u128,
 }
 
-/// A payout request that is waiting for an operator.
+/// A provider's request to be paid.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Payout {
     pub provider: ProviderId,
     pub amount: Credits,
     pub requested_at: Timestamp,
+    /// When and how an operator settled it; `None` while it is pending.
+    pub settled: Option<(Timestamp, Settlement)>,
+}
+
+/// The outcome of a payout request.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub enum Settlement {
+    Paid { reference: String },
+    Returned { reason: String },
 }
 
 /// What a job had been charged for its valid stages at some point, and their price.
@@ -89,7 +99,10 @@ pub struct Ledger {
     accruals: CowMap<TransferId, Accrual>,
     earnings: CowMap<ProviderId, Earnings>,
     holdback: Holdback,
+    /// Settled payouts are kept. Each takes an operator's action, so they are few.
     payouts: CowMap<TransferId, Payout>,
+    /// A provider has at most one pending payout.
+    pending_payouts: CowMap<ProviderId, TransferId>,
 }
 
 impl_root!(Ledger {
@@ -104,7 +117,8 @@ impl_root!(Ledger {
     accruals,
     earnings,
     holdback,
-    payouts
+    payouts,
+    pending_payouts
 });
 
 impl Ledger {
@@ -173,16 +187,25 @@ impl Ledger {
         self.payouts.get(&id)
     }
 
-    /// Returns the open payout requests, oldest first.
+    /// Returns all payouts, pending or settled, oldest first.
     pub fn payouts(&self) -> impl DoubleEndedIterator<Item = (TransferId, &Payout)> {
         self.payouts.iter().map(|(id, payout)| (*id, payout))
     }
 
-    /// Returns what a provider can request: its released earnings, less its open request.
+    /// Returns the provider's payout that is waiting for an operator.
+    pub fn pending_payout(&self, provider: ProviderId) -> Option<(TransferId, &Payout)> {
+        let id = *self.pending_payouts.get(&provider)?;
+        Some((id, self.payout(id)?))
+    }
+
+    pub fn pending_payout_count(&self) -> u64 {
+        self.pending_payouts.len()
+    }
+
+    /// Returns what a provider can request: its released earnings, less its pending request.
     pub fn payable(&self, provider: ProviderId) -> Credits {
-        let requested =
-            self.payouts().filter(|(_, payout)| payout.provider == provider).map(|(_, payout)| payout.amount.0);
-        Credits(self.balance(Account::ProviderPayable(provider)).unsigned_abs().saturating_sub(requested.sum()))
+        let requested = self.pending_payout(provider).map_or(0, |(_, payout)| payout.amount.0);
+        Credits(self.balance(Account::ProviderPayable(provider)).unsigned_abs().saturating_sub(requested))
     }
 
     pub(crate) fn holdback(&self) -> &Holdback {
@@ -249,6 +272,7 @@ impl Ledger {
         let provider = |agent| agents.get(agent).map(|agent| agent.provider);
         Some(match event {
             Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
+            Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
             Event::CreditHeld(e) => transfer(available(e.job)?, JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
                 let payer = if e.purpose == Purpose::Result { JobEscrow(e.job) } else { HubVerification };

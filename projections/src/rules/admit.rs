@@ -8,7 +8,7 @@ use forge_event::*;
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     ensure(at >= world.at, || Rejection::TimeGoesBack)?;
-    world.tenants.authorise(fact, at)?;
+    world.tenants.authorise(fact, at, &world.agents)?;
     let (event, by) = (&fact.event, fact.origin.as_ref());
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
     match event {
@@ -20,7 +20,11 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::NodeLost(_)
         | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
 
-        Event::ProjectCreated(_) | Event::QuotaSet(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
+        Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) | Event::KeyRevoked(_) => {
+            world.tenants.admit(fact)
+        }
+        Event::KeyCreated(e) => {
+            e.provider.map_or(Ok(()), |provider| world.agents.require_provider(provider))?;
             world.tenants.admit(fact)
         }
         Event::BlobRecorded(e) => {
@@ -78,7 +82,9 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             ensure(is_sorted && are_in_range, || Rejection::internal("settings must be sorted, unique and in range"))
         }
 
-        Event::CreditsIssued(e) => world.tenants.require(e.project).and_then(|_| world.ledger.admit(event, adapters)),
+        Event::CreditsIssued(CreditsIssued { project, .. }) | Event::CreditsRevoked(CreditsRevoked { project, .. }) => {
+            world.tenants.require(*project).and_then(|_| world.ledger.admit(event, adapters))
+        }
         Event::PayoutRequested(e) => {
             world.agents.require_provider(e.provider).and_then(|()| world.ledger.admit(event, adapters))
         }

@@ -26,7 +26,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now.index);
         }
 
-        Event::ProjectCreated(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
+        Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
             world.tenants.apply(event, now.index);
         }
         Event::BlobRecorded(e) => {
@@ -101,6 +101,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
 
         Event::PricesChanged(_)
         | Event::CreditsIssued(_)
+        | Event::CreditsRevoked(_)
         | Event::CreditHeld(_)
         | Event::CreditAccrued(_)
         | Event::CreditVoided(_)

@@ -1,12 +1,13 @@
 //! Authorisation of facts, and admission of those about projects, keys and blobs.
 
-use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants};
+use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants, provider_keys};
+use crate::agents::Agents;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use forge_event::*;
 
 impl Tenants {
     /// Checks that the API key behind a fact may cause it, and that its idempotency key is unused.
-    pub(crate) fn authorise(&self, fact: &Fact, at: Timestamp) -> Admitted {
+    pub(crate) fn authorise(&self, fact: &Fact, at: Timestamp, agents: &Agents) -> Admitted {
         let scope = match &fact.event {
             // The hub itself records a job's intermediate blobs.
             Event::BlobRecorded(e) if e.job.is_some() => None,
@@ -16,7 +17,10 @@ impl Tenants {
         if let Some(id) = by.key {
             let key = self.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
             let scope = scope.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
-            ensure(key.has(scope), || Rejection::Forbidden { scope })?;
+            match key.provider {
+                Some(provider) => provider_keys::authorise(provider, &fact.event, scope, agents)?,
+                None => ensure(key.has(scope), || Rejection::Forbidden { scope })?,
+            }
         } else {
             // The first batch creates the first key, and an agent may drain itself.
             let is_exempt = self.keys.is_empty() || matches!(fact.event, Event::AgentDraining(_));
@@ -27,7 +31,7 @@ impl Tenants {
         if let Some(prior) = self.prior_request(scope, idempotency, at) {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
-        let count = self.project(scope).map_or(0, |project| project.idempotency_key_count);
+        let count = self.request_counts.get(&scope).copied().unwrap_or(0);
         ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, at).is_some(), || {
             Rejection::IdempotencyFull
         })
@@ -51,13 +55,22 @@ impl Tenants {
         match &fact.event {
             Event::ProjectCreated(e) => {
                 check_name("/name", &e.name)?;
-                ensure((1..=1000).contains(&e.weight), || {
-                    Rejection::out_of_range("/weight", "must be between 1 and 1000")
-                })
+                check_weight(e.weight)
+            }
+            Event::ProjectChanged(e) => {
+                self.require(e.project)?;
+                e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+                e.weight.map_or(Ok(()), check_weight)
             }
             Event::QuotaSet(e) => {
                 let current = self.require(e.project)?.quota_set;
                 ensure(e.replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
+            }
+            Event::KeyCreated(e) if e.provider.is_some() => {
+                check_name("/label", &e.label)?;
+                ensure(e.scopes.is_empty() && e.project.is_none(), || {
+                    Rejection::out_of_range("/provider", "a provider key cannot have scopes or a project")
+                })
             }
             Event::KeyCreated(e) => {
                 check_name("/label", &e.label)?;
@@ -70,6 +83,12 @@ impl Tenants {
                 let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
                 ensure(key.revoked.is_none(), || {
                     Rejection::invalid_transition("revoke the key", "it is already revoked")
+                })?;
+                // A key that expires would only postpone the lockout.
+                ensure(!key.is_permanent_admin() || self.permanent_admins.len() > 1, || {
+                    let reason = "it is the last key with `cluster:admin` that does not expire; create another one \
+                                  first, with `forge key create`";
+                    Rejection::invalid_transition("revoke the key", reason)
                 })
             }
             Event::BlobRecorded(e) => self.admit_blob(self.require_access(fact.origin.as_ref(), e.project)?, e),
@@ -96,4 +115,8 @@ impl Tenants {
             ),
         })
     }
+}
+
+fn check_weight(weight: u16) -> Admitted {
+    ensure((1..=1000).contains(&weight), || Rejection::out_of_range("/weight", "must be between 1 and 1000"))
 }

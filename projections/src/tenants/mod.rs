@@ -3,6 +3,7 @@
 mod admit;
 mod blobs;
 mod project;
+mod provider_keys;
 
 pub use blobs::{Blob, Blobs};
 pub(crate) use project::next_midnight;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long an idempotency key is remembered.
 pub const IDEMPOTENCY_MS: DurationMs = DurationMs(24 * 3600 * 1000);
-/// Maximum number of idempotency keys remembered for one project.
+/// Maximum number of idempotency keys remembered for one project or provider.
 pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
 
 /// An API key. Only the digest of its secret is stored.
@@ -27,8 +28,10 @@ pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
 pub struct Key {
     pub label: String,
     pub scopes: Vec<Scope>,
-    /// `None` for a cluster-wide key.
+    /// `None` for a cluster-wide key or a provider key.
     pub project: Option<ProjectId>,
+    /// Set for a provider key, which has no scopes.
+    pub provider: Option<ProviderId>,
     pub expires_at: Option<Timestamp>,
     pub digest: Digest,
     pub revoked: Option<EventIndex>,
@@ -41,6 +44,18 @@ impl Key {
 
     pub fn has(&self, scope: Scope) -> bool {
         self.scopes.contains(&scope)
+    }
+
+    /// Returns whether the key can create other keys until it is revoked. A cluster always has such a key.
+    pub fn is_permanent_admin(&self) -> bool {
+        self.has(Scope::ClusterAdmin) && self.revoked.is_none() && self.expires_at.is_none()
+    }
+
+    /// Returns whose share of per-project limits the key uses, or `None` for a cluster-wide key.
+    ///
+    /// A provider has a share under its own number. IDs are event indexes, so no project has the same one.
+    pub fn tenant(&self) -> Option<ProjectId> {
+        self.project.or(self.provider.map(|provider| ProjectId(provider.0)))
     }
 }
 
@@ -59,15 +74,27 @@ pub struct PriorRequest {
 pub struct Tenants {
     projects: CowMap<ProjectId, Project>,
     keys: CowMap<KeyId, Key>,
+    /// The keys for which [`Key::is_permanent_admin`] holds.
+    permanent_admins: CowMap<KeyId, ()>,
     /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
+    request_counts: CowMap<ProjectId, u64>,
     request_expiries: CowMap<(Timestamp, ProjectId, Digest), ()>,
     /// The same keys, with each project's in order of expiry.
     project_request_expiries: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
     blobs: Blobs,
 }
 
-impl_root!(Tenants { projects, keys, requests, request_expiries, project_request_expiries, blobs });
+impl_root!(Tenants {
+    projects,
+    keys,
+    permanent_admins,
+    requests,
+    request_counts,
+    request_expiries,
+    project_request_expiries,
+    blobs
+});
 
 impl Index<ProjectId> for Tenants {
     type Output = Project;
@@ -98,9 +125,9 @@ impl Tenants {
         &self.blobs
     }
 
-    /// Returns the project within which an API key's idempotency keys are unique; `p0` for cluster-wide keys.
+    /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide keys.
     pub fn idempotency_scope(&self, key: Option<KeyId>) -> ProjectId {
-        key.and_then(|id| self.key(id)?.project).unwrap_or_default()
+        key.and_then(|id| self.key(id)?.tenant()).unwrap_or_default()
     }
 
     /// Returns the request that was committed with this idempotency key, unless the key has expired.
@@ -112,17 +139,28 @@ impl Tenants {
     pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
         match event {
             Event::ProjectCreated(e) => drop(self.projects.insert(ProjectId::from_event(index), Project::of(e, index))),
+            Event::ProjectChanged(e) => {
+                let project = self.project_mut(e.project);
+                project.weight = e.weight.unwrap_or(project.weight);
+                if let Some(name) = &e.name {
+                    project.name.clone_from(name);
+                }
+            }
             // Lowering a quota does not reclaim anything that is already in use.
             Event::QuotaSet(e) => {
                 let project = self.project_mut(e.project);
                 (project.quota, project.quota_set) = (e.quota, index);
             }
             Event::KeyCreated(e) => {
-                let KeyCreated { label, scopes, project, expires_at, digest } = e.clone();
-                let key = Key { label, scopes, project, expires_at, digest, revoked: None };
+                let KeyCreated { label, scopes, project, provider, expires_at, digest } = e.clone();
+                let key = Key { label, scopes, project, provider, expires_at, digest, revoked: None };
+                self.permanent_admins.set_member(KeyId::from_event(index), key.is_permanent_admin());
                 self.keys.insert(KeyId::from_event(index), key);
             }
-            Event::KeyRevoked(e) => self.keys.get_mut(&e.key).expect("admitted with this key").revoked = Some(index),
+            Event::KeyRevoked(e) => {
+                self.keys.get_mut(&e.key).expect("admitted with this key").revoked = Some(index);
+                self.permanent_admins.remove(&e.key);
+            }
             Event::BlobRecorded(e) => {
                 if self.blobs.record(e, index) {
                     let project = self.project_mut(e.project);
@@ -193,9 +231,7 @@ impl Tenants {
         self.project_request_expiries.insert((scope, (expires_at, idempotency)), ());
         self.requests.insert((scope, idempotency), PriorRequest { request: by.request, index: now.index, expires_at });
         self.request_expiries.insert((expires_at, scope, idempotency), ());
-        if let Some(project) = self.projects.get_mut(&scope) {
-            project.idempotency_key_count += 1;
-        }
+        *self.request_counts.get_or_default(scope) += 1;
     }
 
     /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
@@ -208,8 +244,10 @@ impl Tenants {
         let Some(prior) = self.requests.remove(&(scope, idempotency)) else { return };
         self.request_expiries.remove(&(prior.expires_at, scope, idempotency));
         self.project_request_expiries.remove(&(scope, (prior.expires_at, idempotency)));
-        if let Some(project) = self.projects.get_mut(&scope) {
-            project.idempotency_key_count -= 1;
+        let count = self.request_counts.get_or_default(scope);
+        *count -= 1;
+        if *count == 0 {
+            self.request_counts.remove(&scope);
         }
     }
 
@@ -231,6 +269,7 @@ mod tests {
             label: "k".into(),
             scopes,
             project: Some(project),
+            provider: None,
             expires_at: None,
             digest: Digest::default(),
         };
@@ -240,7 +279,8 @@ mod tests {
 
     fn submit(tenants: &mut Tenants, key: KeyId, idempotency: u8, at_ms: u64) -> Admitted {
         let by = RequestOrigin { key: Some(key), idempotency: Some(Digest::of(&[idempotency])), request: None };
-        tenants.authorise(&Fact { origin: Some(by), event: JobSubmitted::default().into() }, Timestamp(at_ms))?;
+        let fact = Fact { origin: Some(by), event: JobSubmitted::default().into() };
+        tenants.authorise(&fact, Timestamp(at_ms), &Default::default())?;
         tenants.remember(&by, Now { index: EventIndex(100), at: Timestamp(at_ms) });
         Ok(())
     }
@@ -251,7 +291,7 @@ mod tests {
         let ((_, other), (full, key)) = (create_project(&mut tenants, 1), create_project(&mut tenants, 3));
         // The other project's keys expire first, and keep the sweep busy.
         (0..20).for_each(|n| submit(&mut tenants, other, n, 0).expect("the key is accepted"));
-        tenants.project_mut(full).idempotency_key_count = IDEMPOTENCY_COUNT_MAX - 3;
+        tenants.request_counts.insert(full, IDEMPOTENCY_COUNT_MAX - 3);
         for (n, at_ms) in [(0, 10), (1, 10), (2, 20)] {
             submit(&mut tenants, key, n, at_ms).expect("the key is accepted");
         }
@@ -260,6 +300,6 @@ mod tests {
         assert_eq!(submit(&mut tenants, key, 3, expiry), Ok(()));
         assert_eq!(submit(&mut tenants, key, 4, expiry), Ok(()));
         assert_eq!(submit(&mut tenants, key, 5, expiry), Err(Rejection::IdempotencyFull));
-        assert_eq!(tenants[full].idempotency_key_count, IDEMPOTENCY_COUNT_MAX);
+        assert_eq!(tenants.request_counts.get(&full), Some(&IDEMPOTENCY_COUNT_MAX));
     }
 }

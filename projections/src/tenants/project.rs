@@ -35,7 +35,6 @@ pub struct Project {
     pub weight: u16,
     /// The number of events that belong to the project.
     pub seq: u64,
-    pub idempotency_key_count: u64,
     pub blob_bytes: u64,
     pub blob_count: u64,
     /// The day of the last reservation, counted from 1970 in UTC.

@@ -60,11 +60,40 @@ impl World {
             Event::KeyCreated(e) => e.project,
             Event::KeyRevoked(e) => self.tenants.key(e.key)?.project,
             Event::CreditsIssued(e) => Some(e.project),
+            Event::CreditsRevoked(e) => Some(e.project),
+            Event::ProjectChanged(e) => Some(e.project),
             Event::QuotaSet(e) => Some(e.project),
             Event::JobSubmitted(e) => Some(e.project),
             Event::BlobRecorded(e) => Some(e.project),
             other => Some(self.jobs.get(job_of(index, other)?)?.project()),
         }
+    }
+
+    /// Returns the provider whose keys may see the event at `index`, given any state from that event onwards.
+    ///
+    /// Events about work are left out, because they would reveal projects, other agents and spot checks.
+    pub fn provider_of(&self, index: EventIndex, event: &Event) -> Option<ProviderId> {
+        let agent = match event {
+            Event::ProviderCreated(_) => return Some(ProviderId::from_event(index)),
+            Event::KeyCreated(e) => return e.provider,
+            Event::KeyRevoked(e) => return self.tenants.key(e.key)?.provider,
+            Event::EnrolmentCreated(e) => return Some(e.provider),
+            Event::AgentEnrolled(e) => return Some(e.provider),
+            Event::PayoutRequested(e) => return Some(e.provider),
+            Event::PayoutConfirmed(e) => return Some(e.provider),
+            Event::PayoutReturned(e) => return Some(e.provider),
+            Event::AgentKeyReplaced(e) => e.agent,
+            Event::AgentJoined(e) => e.agent,
+            Event::AgentDraining(e) => e.agent,
+            Event::AgentLost(e) => e.agent,
+            Event::TrustLevelRequested(e) => e.agent,
+            Event::AgentQuarantined(e) => e.agent,
+            Event::AgentReleased(e) => e.agent,
+            Event::AgentRemoved(e) => e.agent,
+            Event::CreditPosted(e) => e.agent,
+            _ => return None,
+        };
+        Some(self.agents.get(agent)?.provider)
     }
 
     /// Returns the state of an enrolled agent.

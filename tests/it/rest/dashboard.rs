@@ -169,6 +169,18 @@ async fn jobs_of_other_projects_are_hidden() {
 }
 
 #[tokio::test]
+async fn operator_opens_a_job_of_another_project() {
+    let cluster = LocalCluster::start().await;
+    let admin = cluster.client();
+    cluster.project("ocean").await;
+    let job = admin.post("/v1/jobs?project=ocean", null_job(1, 0)).await.is(201).text("id");
+    let browser = Browser::log_in(&admin).await;
+    let page = browser.get(&format!("/jobs/{job}")).await;
+    assert!(page.text.contains("<summary>ocean</summary>"), "{}", page.text);
+    assert_eq!(browser.get(&format!("/jobs?search={job}")).await.location, format!("/jobs/{job}"));
+}
+
+#[tokio::test]
 async fn selected_project_may_be_beyond_the_first_page() {
     let cluster = LocalCluster::start().await;
     for n in 0..500 {
@@ -226,7 +238,7 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
     // The file covers longitudes 0 to 6 and latitudes 80 to -80 in steps of 40.
     assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
-    assert!(page.contains("?name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
+    assert!(page.contains(";name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);
 }

@@ -92,7 +92,20 @@ async fn payout_is_requested_then_confirmed() {
     let second = request_payout().await;
     let confirm = format!("/v1/payouts/{second}/confirm");
     assert_eq!(client.post(&confirm, json!({"reference": "bank 4711"})).await.is(200).text("state"), "paid");
-    client.post(&confirm, json!({"reference": "bank 4712"})).await.is(404);
+    client.post(&confirm, json!({"reference": "bank 4712"})).await.is(409);
+    let listed = client.get(&format!("/v1/payouts?provider={id}")).await.is(200).json();
+    assert_eq!(
+        (&listed["data"][0]["reference"], &listed["data"][1]["reason"]),
+        (&json!("bank 4711"), &json!("wrong account"))
+    );
+    assert_eq!(client.get("/v1/payouts?state=pending").await.is(200).json()["data"], json!([]));
+    let own = client.post("/v1/keys", json!({"label": "own", "provider": id})).await.is(201).text("key");
+    let statement = client.with_key(&own).get("/v1/ledger/statements").await.is(200).json();
+    let last = statement["entries"].as_array().and_then(|entries| entries.last()).expect("an entry");
+    assert_eq!(last["reference"], "bank 4711");
+    let stranger = json!({"label": "stranger", "provider": cluster.provider().await});
+    let stranger = client.with_key(&client.post("/v1/keys", stranger).await.is(201).text("key"));
+    assert_eq!(stranger.get("/v1/payouts").await.is(200).json()["data"], json!([]));
     let paid = client.get(&format!("/v1/providers/{id}")).await.is(200).json();
     assert_eq!((&paid["paid"], &paid["payable"]), (&payable, &json!("0.000000")));
     for account in [format!("provider:{id}:held"), format!("provider:{id}:payable"), "equity:issued".into()] {

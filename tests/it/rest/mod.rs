@@ -1,5 +1,6 @@
 //! Tests of the REST API.
 
+mod admin;
 mod agent_urls;
 mod auth;
 mod bad_inputs;

@@ -3,11 +3,11 @@
 use super::{CommandResult, Session, log};
 use crate::body::Body;
 use crate::client::{Request, path};
+use crate::ids;
 use crate::journal::Journal;
 use crate::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
-use std::convert::Infallible;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -24,8 +24,7 @@ pub enum Verb {
   forge ledger statement j1842
   forge ledger statement --csv > december.csv")]
     Statement {
-        /// Project, job or provider ID, or an account name from `forge ledger balance` (default: your project)
-        #[arg(value_parser = account)]
+        /// Project ID or name, job or provider ID, or an account from `forge ledger balance` (default: your own)
         account: Option<String>,
         /// Start date or time (inclusive), e.g. 2026-12-01
         #[arg(long, value_name = "TIME")]
@@ -63,14 +62,14 @@ const TOTALS: &[Column<Statement>] =
     &[field!("account", account), field!("opening balance", opening), field!("closing balance", closing)];
 
 /// Expands a project, job or provider ID to its main account. Anything else is passed through.
-fn account(text: &str) -> Result<String, Infallible> {
+fn main_account(text: &str) -> String {
     let id = |letter| text.strip_prefix(letter).is_some_and(|number: &str| number.parse::<u64>().is_ok());
-    Ok(match () {
+    match () {
         () if id('p') => format!("project:{text}:available"),
         () if id('j') => format!("job:{text}:escrow"),
         () if id('v') => format!("provider:{text}:payable"),
         () => text.into(),
-    })
+    }
 }
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
@@ -82,6 +81,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print_list(&path, usize::MAX, columns).await?;
         }
         Verb::Statement { account, from, to, csv } => {
+            let account = match account {
+                Some(name) if name.contains(':') => Some(name),
+                owner => ids::subject(client, owner).await?.as_deref().map(main_account),
+            };
             let csv = csv || format == Format::Csv;
             let kind = csv.then(|| "csv".to_string());
             let path =

@@ -4,6 +4,7 @@ use super::{CommandResult, Session};
 use crate::body::Body;
 use crate::client::{Request, path};
 use crate::fail::Failure;
+use crate::ids;
 use crate::output::{self, Column, field};
 use crate::time::point_in_time;
 use crate::watch;
@@ -39,7 +40,7 @@ pub enum Verb {
         /// Filter by event type (comma-separated); a trailing `*` matches any suffix
         #[arg(long)]
         r#type: Option<String>,
-        /// Filter by subject, such as a job, project or agent ID
+        /// Filter by subject, such as a job or agent ID, or a project's ID or name
         #[arg(long)]
         subject: Option<String>,
         /// Number of past events to show
@@ -63,7 +64,7 @@ pub enum Verb {
         /// End of the range, in the same format (default: now)
         #[arg(value_parser = point_in_time)]
         to: Option<String>,
-        /// Filter by job, project, provider or agent ID
+        /// Filter by job, provider or agent ID, or by a project's ID or name
         #[arg(long)]
         subject: Option<String>,
         /// Maximum number of changes to show
@@ -144,6 +145,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Tail { after, r#type, subject, lines, no_follow } => {
             let format = session.global.output;
+            let subject = ids::subject(&session.client, subject).await?;
             let events = path("/v1/events", &[("type", r#type), ("subject", subject)]);
             let events_after = |index: u64| path(&events, &[("after", Some(index.to_string()))]);
             let mut print = |event: &Body<CloudEvent>| watch::print_event(format, event);
@@ -166,6 +168,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Show { index } => session.print(Request::get(format!("/v1/log/{index}")), ENTRY).await,
         Verb::Diff { from, to, subject, limit } => {
+            let subject = ids::subject(&session.client, subject).await?;
             let parameters =
                 [("from", Some(from)), ("to", to), ("subject", subject), ("limit", Some(limit.to_string()))];
             let diff: Body<Diff> = session.client.json(Request::get(path("/v1/diff", &parameters))).await?;

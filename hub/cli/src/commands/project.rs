@@ -10,7 +10,7 @@ use forge_api::arguments;
 use forge_api::ledger::Transfer;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::bytes;
-use forge_api::requests::{CreditsRequest, ProjectRequest, QuotaRequest};
+use forge_api::requests::{CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
 use serde::Serialize;
 
 #[derive(Subcommand)]
@@ -33,6 +33,18 @@ pub enum Verb {
         #[arg(long)]
         weight: Option<u16>,
     },
+    /// Change a project's name or fair-share weight
+    #[command(after_help = "Examples:\n  forge project set ocean --weight 300\n  forge project set p7 --name ocean")]
+    Set {
+        /// Project ID or name
+        id: String,
+        /// New name
+        #[arg(long, required_unless_present = "weight")]
+        name: Option<String>,
+        /// Fair-share weight relative to other projects, from 1 to 1000; also applies to running jobs
+        #[arg(long)]
+        weight: Option<u16>,
+    },
     /// Show or change a project's quota
     #[command(
         after_help = "Examples:\n  forge project quota p7\n  forge project quota p7 --shards 200 --credits 500\n  \
@@ -52,6 +64,17 @@ pub enum Verb {
         /// Number of credits
         amount: String,
         /// Reference to record in the ledger, e.g. an invoice number
+        #[arg(long)]
+        reference: Option<String>,
+    },
+    /// Take back credits that a project has not spent or reserved
+    #[command(after_help = "Examples:\n  forge project revoke-credits ocean 900 --reference 'invoice 12 was for 100'")]
+    RevokeCredits {
+        /// Project ID or name
+        id: String,
+        /// Number of credits
+        amount: String,
+        /// Reference to record in the ledger, e.g. the reason
         #[arg(long)]
         reference: Option<String>,
     },
@@ -130,6 +153,8 @@ const PROJECT: &[Column<Project>] = &[
     wide(column("MEMORY USED", |project| bytes(project.vmem.used_bytes))),
 ];
 
+const TRANSFER: &[Column<Transfer>] = &[field!("transfer", transfer), field!("amount", amount)];
+
 const QUOTA: &[Column<Quota>] = &[
     field!("project", project),
     column("reserved credits", |quota| usage(&quota.used.credits, &quota.limits.credits)),
@@ -175,6 +200,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Create { name, quota, weight } => {
             session.print(Request::post("/v1/projects", &ProjectRequest { name, quota, weight }), PROJECT).await
         }
+        Verb::Set { id, name, weight } => {
+            let path = format!("/v1/projects/{}", ids::PROJECT.find(client, &id).await?);
+            session.print(Request::patch(path, &ProjectChangeRequest { name, weight }), PROJECT).await
+        }
         Verb::Quota { id, changes } => {
             let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, &id).await?);
             if changes == QuotaChanges::default() {
@@ -187,7 +216,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Credits { id, amount, reference } => {
             let id = ids::PROJECT.find(client, &id).await?;
             let request = Request::post(format!("/v1/projects/{id}/credits"), &CreditsRequest { amount, reference });
-            session.print::<Transfer>(request, &[field!("transfer", transfer), field!("amount", amount)]).await
+            session.print(request, TRANSFER).await
+        }
+        Verb::RevokeCredits { id, amount, reference } => {
+            let path = format!("/v1/projects/{}/credits/revoke", ids::PROJECT.find(client, &id).await?);
+            session.print(Request::post(path, &CreditsRequest { amount, reference }), TRANSFER).await
         }
     }
 }

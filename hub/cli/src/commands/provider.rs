@@ -1,12 +1,12 @@
 //! `forge provider …`
 
 use super::{CommandResult, Session};
-use crate::client::Request;
+use crate::client::{Request, path};
 use crate::ids;
-use crate::output::{Column, field, with_symbol};
+use crate::output::{Column, field, wide, with_symbol};
 use clap::Subcommand;
 use forge_api::agent::Provider;
-use forge_api::ledger::{Payout, SettledPayout};
+use forge_api::ledger::Payout;
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ProviderRequest, ReasonRequest};
 
 #[derive(Subcommand)]
@@ -15,8 +15,8 @@ pub enum Verb {
     List,
     /// Show a provider and its earnings
     Show {
-        /// Provider ID or name
-        id: String,
+        /// Provider ID or name; a provider key can omit it
+        id: Option<String>,
     },
     /// Create a provider
     Create {
@@ -24,15 +24,25 @@ pub enum Verb {
         name: String,
     },
     /// Request a payout of a provider's earnings
-    #[command(after_help = "Examples:\n  forge provider payout v12 25")]
+    #[command(allow_missing_positional = true)]
+    #[command(
+        after_help = "Examples:\n  forge provider payout acme 25\n  forge provider payout 25    with a provider key"
+    )]
     Payout {
-        /// Provider ID or name
-        provider: String,
+        /// Provider ID or name; a provider key can omit it
+        provider: Option<String>,
         /// Number of credits
         amount: String,
     },
-    /// List pending payouts
-    Payouts,
+    /// List payouts and their payment references, newest first
+    #[command(after_help = "Examples:\n  forge provider payouts --state pending\n  forge provider payouts acme -o csv")]
+    Payouts {
+        /// Only the payouts of this provider, given by ID or name
+        provider: Option<String>,
+        /// Filter by state: pending, paid or returned
+        #[arg(long)]
+        state: Option<String>,
+    },
     /// Mark a payout as paid
     #[command(after_help = "Examples:\n  forge provider paid t1900 --reference 'bank transfer 4711'")]
     Paid {
@@ -61,33 +71,46 @@ const PROVIDER: &[Column<Provider>] = &[
     field!("PAID", paid),
     field!("FORFEITED", forfeited),
 ];
-const PAYOUT: &[Column<Payout>] =
-    &[field!("ID", id), field!("PROVIDER", provider), field!("AMOUNT", amount), field!("REQUESTED", requested_at)];
-const SETTLED: &[Column<SettledPayout>] = &[field!("ID", id), with_symbol(field!("STATE", state))];
+const PAYOUT: &[Column<Payout>] = &[
+    field!("ID", id),
+    field!("PROVIDER", provider),
+    field!("AMOUNT", amount),
+    with_symbol(field!("STATE", state)),
+    field!("REQUESTED", requested_at),
+    wide(field!("SETTLED", settled_at)),
+    field!("REFERENCE", reference),
+    field!("REASON", reason),
+];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::List => session.print_list("/v1/providers", usize::MAX, PROVIDER).await,
         Verb::Show { id } => {
-            let id = ids::PROVIDER.find(&session.client, &id).await?;
+            let id = ids::provider(&session.client, id.as_deref()).await?;
             session.print(Request::get(format!("/v1/providers/{id}")), PROVIDER).await
         }
         Verb::Create { name } => {
             session.print(Request::post("/v1/providers", &ProviderRequest { name }), PROVIDER).await
         }
         Verb::Payout { provider, amount } => {
-            let id = ids::PROVIDER.find(&session.client, &provider).await?;
+            let id = ids::provider(&session.client, provider.as_deref()).await?;
             session.print(Request::post(format!("/v1/providers/{id}/payouts"), &PayoutRequest { amount }), PAYOUT).await
         }
-        Verb::Payouts => session.print_list("/v1/payouts", usize::MAX, PAYOUT).await,
+        Verb::Payouts { mut provider, state } => {
+            if let Some(provider) = &mut provider {
+                *provider = ids::PROVIDER.find(&session.client, provider).await?;
+            }
+            let path = path("/v1/payouts", &[("provider", provider), ("state", state)]);
+            session.print_list(&path, usize::MAX, PAYOUT).await
+        }
         Verb::Paid { payout, reference } => {
             let request = Request::post(format!("/v1/payouts/{payout}/confirm"), &ConfirmRequest { reference });
-            session.print(request, SETTLED).await
+            session.print(request, PAYOUT).await
         }
         Verb::Reject { payout, reason } => {
             let request =
                 Request::post(format!("/v1/payouts/{payout}/return"), &ReasonRequest { reason: Some(reason) });
-            session.print(request, SETTLED).await
+            session.print(request, PAYOUT).await
         }
     }
 }

@@ -175,8 +175,8 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     let Project { id: project, .. } = client.post_as("/v1/projects", &request).await?;
     let request = CreditsRequest { amount: DEV_CREDITS.into(), reference: Some("forge dev".into()) };
     let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
-    let scopes = Scope::ALL.map(|scope| scope.name().into()).into();
-    let request = KeyRequest { project: Some(project.clone()), label: "dev".into(), scopes, expires_at: None };
+    let scopes = Some(Scope::ALL.map(|scope| scope.name().into()).into());
+    let request = KeyRequest { project: Some(project.clone()), label: "dev".into(), scopes, ..KeyRequest::default() };
     let NewKey { key, .. } = client.post_as("/v1/keys", &request).await?;
     let state = DevState { project, key: key.context("the hub returned no key")? };
     write_private(&path, &serde_json::to_vec(&state)?).with_context(|| format!("writing {}", path.display()))?;

@@ -92,6 +92,9 @@ fn details(data: EventData) -> Option<String> {
         CreditsIssued { amount, reference, .. } => {
             with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
         }
+        CreditsRevoked { amount, reference, .. } => {
+            with_reason(&format!("{} credits revoked", credits(&amount)), Some(reference))
+        }
         CreditHeld { amount, .. } => format!("{} credits reserved", credits(&amount)),
         CreditAccrued { charge, count, purpose: forge_event::Purpose::Result, .. } => {
             format!("{} credits charged for {}", credits(&charge), counted(count, "result"))
@@ -121,6 +124,11 @@ fn details(data: EventData) -> Option<String> {
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
         ProjectCreated { name, .. } => format!("Project “{name}” created"),
+        ProjectChanged { name, weight } => {
+            let changes =
+                [name.map(|name| format!("renamed to “{name}”")), weight.map(|n| format!("weight set to {n}"))];
+            capitalize(&changes.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))?)
+        }
         KeyCreated { label, .. } => format!("API key “{label}” created"),
         ProviderCreated { name, .. } => format!("Provider “{name}” created"),
         EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::file::{InputFile, content_disposition};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
+use forge_event::ProjectId;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -29,15 +30,20 @@ pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
 pub struct Params {
     /// The file name to save the download as, instead of the blob's own.
     name: String,
+    /// The project that has the blob. Defaults to the selected one.
+    project: String,
 }
 
-/// Downloads a blob of the current project.
+/// Downloads a blob.
 pub async fn blob(
-    session: Session,
+    mut session: Session,
     Path(digest): Path<String>,
     Query(params): Query<Params>,
     headers: HeaderMap,
 ) -> PageResult {
+    if let Ok(project) = params.project.parse::<ProjectId>() {
+        session.api.project = Some(project.to_string());
+    }
     let mut forwarded = HeaderMap::new();
     // Video players use range requests.
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
@@ -60,9 +66,9 @@ pub async fn upload(session: Session, headers: HeaderMap, body: Body) -> PageRes
     Ok(session.api.send(Method::POST, "/v1/blobs", forwarded, body).await?)
 }
 
-/// Returns the URL that downloads a blob as `name`.
-pub fn url(digest: impl std::fmt::Display, name: &str) -> String {
-    with_query(&format!("/files/{digest}"), [("name", name)])
+/// Returns the URL that downloads one of a job's blobs as `name`.
+pub fn url(job: &Job, digest: impl std::fmt::Display, name: &str) -> String {
+    with_query(&format!("/files/{digest}"), [("project", &*job.project), ("name", name)])
 }
 
 /// Renders a file as a download link and its size.
@@ -73,7 +79,7 @@ pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
 /// Renders the section that lists a job's input files, if it has any.
 pub fn inputs(job: &Job) -> Markup {
     let add = |list: Properties, input: &InputFile| {
-        let url = url(&input.digest, input.name.as_deref().unwrap_or_default());
+        let url = url(job, &input.digest, input.name.as_deref().unwrap_or_default());
         list.add(&input.field, download_link(&url, &input.display_name(), input.bytes))
     };
     let (first, rest) = job.inputs.split_at(job.inputs.len().min(OPEN_INPUTS_MAX));

@@ -11,10 +11,11 @@ use crate::security::PageResult;
 use crate::session::Session;
 use crate::spec_form::KINDS;
 use axum::extract::Query;
+use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::page;
 use forge_api::readable::{about, counted, credits, grouped};
-use forge_event::{Scope, Timestamp};
+use forge_event::{JobId, Scope, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -119,7 +120,16 @@ pub fn count(summary: &JobSummary, states: &[JobState]) -> u64 {
     states.iter().filter_map(|state| summary.by_state.get(state)).sum()
 }
 
-pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
+pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
+    // An operator who searches for the ID of another project's job is taken to that job.
+    if let Ok(id) = params.search.trim().parse::<JobId>() {
+        let selected = session.api.project.take();
+        let job: Option<Job> = session.api.get_if_allowed(format!("/v1/jobs/{id}")).await?;
+        if job.is_some_and(|job| session.project.as_ref().is_some_and(|project| project.id != job.project)) {
+            return Ok(Redirect::to(&format!("/jobs/{id}")).into_response());
+        }
+        session.api.project = selected;
+    }
     let period = params.period(&session.clock);
     let filters = params.filters(&period);
     let [_, filters_without_state @ ..] = filters;

@@ -23,7 +23,7 @@ pub struct Params {
 }
 
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
-    let project = &session.project;
+    let project = session.require_project()?;
     let path = format!("/v1/ledger/accounts/project:{}:available/entries", project.id);
     let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
     let entries: page::Page<LedgerEntry> = session.api.get(with_query(&path, query)).await?;

@@ -11,7 +11,7 @@ use forge_api::cluster::Cluster;
 use forge_api::event::CloudEvent;
 use forge_api::page;
 use forge_api::readable::grouped;
-use forge_event::Scope;
+use forge_event::{JobId, Scope};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -27,10 +27,10 @@ const CATEGORIES: [(&str, &str); 9] = [
     ("Failed checks", FAILED_CHECKS),
     (
         "Operator actions",
-        "agent.trust_level_requested,agent.draining,verification.changed,quota.*,payout.*,key.*,credits.issued",
+        "agent.trust_level_requested,agent.draining,verification.changed,project.*,quota.*,payout.*,key.*,credits.*",
     ),
     ("Agents", "agent.*"),
-    ("Credits", "credit.*,credits.issued"),
+    ("Credits", "credit.*,credits.*"),
     ("Cluster", "node.*,leader.started,prices.changed"),
 ];
 const COLUMNS: [(&str, &str); 5] =
@@ -47,8 +47,8 @@ pub struct Params {
 }
 
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
-    if session.may(&[Scope::AuditRead]) {
-        // Node and agent events belong to no project.
+    if session.may(&[Scope::AuditRead]) || params.subject.trim().parse::<JobId>().is_ok() {
+        // Node and agent events belong to no project, and a job may belong to another.
         session.api.project = None;
     }
     let Params { r#type: types, subject, page, comparison } = &params;
@@ -73,7 +73,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let main = html! {
         (page_header("Log", Some(details), html! {}))
         (stats.stats())
-        div class="two-columns" { (time_travel_form(&session)) (diff::form(comparison)) }
+        div class="two-columns" { (time_travel_form(&session)) @if !session.is_provider() { (diff::form(comparison)) } }
         (diff::changes(&session, comparison).await?)
         section #events {
             h2 { "Events" }

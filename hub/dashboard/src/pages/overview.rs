@@ -8,6 +8,7 @@ use crate::components::{Properties, capitalize, inline_code, link, name_of, page
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
+use axum::response::{IntoResponse, Redirect};
 use forge_adapters::results::report::Table;
 use forge_api::activity::{Activity, Minute};
 use forge_api::agent::{Agent, AgentSummary, TrustLevel};
@@ -16,6 +17,7 @@ use forge_api::explain::Reason;
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::ledger::Payout;
 use forge_api::overview::waiting;
+use forge_api::project::Project;
 use forge_api::readable::{bytes, counted, credits, grouped, rounded_to};
 use forge_api::{Problem, page};
 use forge_event::{Scope, Timestamp};
@@ -44,6 +46,9 @@ fn issue(severity: &'static str, title: &'static str, detail: impl Into<String>,
 }
 
 pub async fn show(session: Session) -> PageResult {
+    let Some(project) = &session.project else {
+        return Ok(Redirect::to(&session.path.replacen('/', "/agents", 1)).into_response());
+    };
     let api = &session.api;
     let list = async |states: &[JobState], limit| {
         let path = with_query("/v1/jobs", [("state", &*state_filter(states)), ("limit", limit)]);
@@ -68,7 +73,7 @@ pub async fn show(session: Session) -> PageResult {
 
     let mut issues = cluster.as_ref().map(cluster_issues).unwrap_or_default();
     issues.extend(agent_issues(&session, agents.as_ref()).await?);
-    issues.extend(project_issues(&session, &last_day, &waiting));
+    issues.extend(project_issues(project, &last_day, &waiting));
     let health = match issues.len() as u64 {
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },
@@ -82,8 +87,8 @@ pub async fn show(session: Session) -> PageResult {
             "Busy agents",
             busy.map(|(connected, busy)| format!("{} of {}", grouped(busy), grouped(connected))),
         )
-        .add("Available credits", credits(&session.project.available))
-        .add("Reserved credits", credits(&session.project.escrow));
+        .add("Available credits", credits(&project.available))
+        .add("Reserved credits", credits(&project.escrow));
     let (heading, listed) = match running.is_empty() {
         true => ("Recent jobs", &list(&[], "10").await?),
         false => ("Running jobs", &running),
@@ -158,7 +163,7 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
         issues.push(issue("error", "No connected agents", detail, "/agents"));
     }
     if session.may_change(Scope::ClusterAdmin) {
-        let payouts: Vec<Payout> = session.api.all("/v1/payouts").await?;
+        let payouts: Vec<Payout> = session.api.all("/v1/payouts?state=pending").await?;
         if !payouts.is_empty() {
             let detail = format!("{} to pay and confirm.", counted(payouts.len() as u64, "payout request"));
             issues.push(issue("pending", "Pending payouts", detail, "/providers"));
@@ -167,7 +172,7 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
     Ok(issues)
 }
 
-fn project_issues(session: &Session, last_day: &JobSummary, waiting: &[Job]) -> Vec<Issue> {
+fn project_issues(project: &Project, last_day: &JobSummary, waiting: &[Job]) -> Vec<Issue> {
     let mut issues = Vec::new();
     let is_unschedulable =
         |job: &&Job| job.waiting_reason.as_ref().is_some_and(|reason| reason.code == Reason::NoMatchingAgent);
@@ -180,7 +185,6 @@ fn project_issues(session: &Session, last_day: &JobSummary, waiting: &[Job]) -> 
         let detail = format!("{} failed in the last 24 hours.", counted(failed, "job"));
         issues.push(issue("warn", "Failed jobs", detail, "/jobs?state=failed&since=day"));
     }
-    let project = &session.project;
     if project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
         let detail =
             format!("New jobs may wait or fail. Add credits with `forge project credits {} 1000`.", project.id);

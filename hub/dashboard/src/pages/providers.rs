@@ -1,16 +1,14 @@
 //! The provider list and the provider page: earnings and payouts.
 
-use super::events;
 use crate::api::with_query;
-use crate::components::{Properties, confirmation, link, page_header, table};
+use crate::components::{Properties, confirmation, label, link, page_header, table};
 use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
 use forge_api::agent::Provider;
-use forge_api::event::CloudEvent;
-use forge_api::ledger::Payout;
+use forge_api::ledger::{Payout, PayoutState};
 use forge_api::readable::credits;
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ReasonRequest};
 use forge_api::{Problem, page};
@@ -27,6 +25,11 @@ const COLUMNS: [(&str, &str); 6] = [
     ("Paid", "num hide-sm"),
     ("Forfeited", "num hide-md"),
 ];
+
+/// Number of a provider's most recent payouts that its page lists.
+const PAYOUTS_MAX: &str = "50";
+const HISTORY_COLUMNS: [(&str, &str); 5] =
+    [("Payout", "hide-sm"), ("Settled", ""), ("State", ""), ("Reference or reason", ""), ("Amount", "num")];
 
 /// Fetches all providers.
 pub async fn by_id(session: &Session) -> Result<BTreeMap<String, Provider>, Problem> {
@@ -46,8 +49,11 @@ pub fn earnings(rows: Properties, provider: &Provider) -> Properties {
 }
 
 pub async fn list(session: Session) -> PageResult {
+    if let Some(own) = session.key.provider.clone() {
+        return show(session, Path(own)).await;
+    }
     let providers = by_id(&session).await?;
-    let payouts: Vec<Payout> = session.api.all("/v1/payouts").await?;
+    let payouts: Vec<Payout> = session.api.all("/v1/payouts?state=pending&order=asc").await?;
     let rows = providers.values().map(|provider| {
         html! {
             tr #(provider.id) {
@@ -78,17 +84,11 @@ pub async fn list(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Providers", tab: "/agents", command, is_live: true, main }))
 }
 
-pub async fn show(mut session: Session, Path(id): Path<String>) -> PageResult {
+pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let provider: Provider = session.api.get(format!("/v1/providers/{id}")).await?;
-    let mut payouts: Vec<Payout> = session.api.all("/v1/payouts").await?;
-    payouts.retain(|payout| payout.provider == id);
-    // Provider events belong to no project.
-    session.api.project = None;
-    let query = [("subject", &*id), ("type", "payout.*"), ("order", "desc"), ("limit", "50")];
-    let history: Option<page::Page<CloudEvent>> = match session.may(&[Scope::AuditRead, Scope::ClusterAdmin]) {
-        true => session.api.get_if_allowed(with_query("/v1/events", query)).await?,
-        false => None,
-    };
+    let recent = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
+    let recent = session.api.get::<page::Page<Payout>>(recent).await?.data;
+    let (payouts, history): (Vec<_>, Vec<_>) = recent.iter().partition(|payout| payout.state == PayoutState::Pending);
     let details = html! { span class="id" { (id) } (link(&format!("/agents?provider={id}"), "View agents")) };
     let main = html! {
         (page_header(&provider.name, Some(details), html! {}))
@@ -99,17 +99,34 @@ pub async fn show(mut session: Session, Path(id): Path<String>) -> PageResult {
             @for payout in &payouts { (pending_payout(&session, payout, &provider.name)) }
             @if payouts.is_empty() { (request_form(&session, &provider)) }
         }
-        @if let Some(history) = history.filter(|history| !history.data.is_empty()) {
-            section #history { h2 { "Payout history" } (events::table(&session, &history.data)) }
+        @if !history.is_empty() {
+            section #history {
+                h2 { "Payout history" }
+                (table(&HISTORY_COLUMNS, history.iter().map(|payout| settled_payout(&session, payout))))
+            }
         }
     };
     let (title, command) = (format!("Provider {id}"), format!("forge provider show {id}"));
-    Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live: true, main }))
+    let tab = if session.is_provider() { "/providers" } else { "/agents" };
+    Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: true, main }))
+}
+
+fn settled_payout(session: &Session, payout: &Payout) -> Markup {
+    html! {
+        tr #(payout.id) {
+            td class="id hide-sm" { (payout.id) }
+            td class="nowrap" { @if let Some(at) = &payout.settled_at { (session.clock.minutes(at)) } }
+            td { (label(payout.state.name())) }
+            td class="wrap" { @if let Some(text) = payout.reference.as_ref().or(payout.reason.as_ref()) { (text) } }
+            td class="num" { (credits(&payout.amount)) }
+        }
+    }
 }
 
 fn request_form(session: &Session, provider: &Provider) -> Markup {
+    let may_request = session.may_change(Scope::AgentsAdmin) || session.is_provider() && session.past.is_none();
     html! {
-        @if session.may_change(Scope::AgentsAdmin) && provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0) {
+        @if may_request && provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0) {
             form class="form" method="post" action={ "/providers/" (provider.id) "/payouts" } {
                 label { "Amount" input name="amount" value=(provider.payable) required inputmode="decimal"; }
                 button class="primary" { "Request payout" }

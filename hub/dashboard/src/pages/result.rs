@@ -54,7 +54,7 @@ impl ResultView {
                 Content::Chart(chart, table) => charts::chart(title, chart, table, table.rows.len() <= OPEN_ROWS_MAX),
                 Content::Table(table) => html! { section { h2 { (title) } (charts::table(table)) } },
                 Content::Video(file) => {
-                    let url = files::url(file.file.digest, &output_name(&report, file, &job.inputs));
+                    let url = files::url(job, file.file.digest, &output_name(&report, file, &job.inputs));
                     html! { figure { video controls preload="metadata" src=(url) {} } }
                 }
                 Content::Heatmaps(heatmaps) => match panels(session, heatmaps).await {
@@ -116,7 +116,7 @@ fn sidebar(job: &Job, report: &Report) -> Markup {
     let statistics = report.statistics.iter().fold(Properties::new(), |list, (label, value)| list.add(label, value));
     let download = |list: Properties, one: &OutputFile| {
         let name = output_name(report, one, &job.inputs);
-        list.add(&one.label, files::download_link(&files::url(one.file.digest, &name), &name, one.file.bytes))
+        list.add(&one.label, files::download_link(&files::url(job, one.file.digest, &name), &name, one.file.bytes))
     };
     html! {
         section { h2 { "Result" } (statistics) }

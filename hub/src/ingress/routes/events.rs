@@ -37,37 +37,38 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     // A job has no events before its submission.
     let start = EventIndex(job.0 - 1);
     let sees_spot_checks = request.may_see_agents();
-    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_spot_checks };
+    let filter = EventFilter { job: Some(job), types, project: None, provider: None, subject: None, sees_spot_checks };
     respond(request, view, filter, start).await
 }
 
 /// Lists or streams the project's events, or those of the whole cluster with `audit:read`.
+///
+/// A provider key gets the events about its own agents, enrolment tokens and payouts.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
     params(("subject" = Option<String>, Query), ("type" = Option<String>, Query), ("after" = Option<u64>, Query),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
     responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
-    security(("key" = ["audit:read"]), ("key" = ["jobs:read"])))]
+    security(("key" = ["audit:read"]), ("key" = ["jobs:read"]), ("key" = ["provider"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
-    let project = match request.has_scope(Scope::AuditRead) && request.parameter("project").is_none() {
-        true => None,
-        false => Some(request.project()?),
-    };
+    let provider = request.access.provider;
+    let is_auditor = request.has_scope(Scope::AuditRead) && request.parameter("project").is_none();
     let (mut job, mut subject) = (None, None);
     match request.parameter("subject").map(|s| (s, s.parse::<JobId>())) {
         Some((_, Ok(id))) => job = Some(id),
         Some((other, Err(_))) => subject = Some(other.to_string()),
         None => {}
     }
-    if let (Some(id), true) = (job, project.is_some()) {
+    let project = if is_auditor || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
+    if let (Some(id), false) = (job, is_auditor) {
         view.find(|w| request.job(w, &id.to_string()).map(drop))?;
     }
     let types = types(&request)?;
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
     let sees_spot_checks = request.may_see_agents();
-    respond(request, view, EventFilter { job, types, project, subject, sees_spot_checks }, start).await
+    respond(request, view, EventFilter { job, types, project, provider, subject, sees_spot_checks }, start).await
 }
 
 /// Returns `?type=` after checking that each of its patterns matches an event type.

@@ -71,7 +71,8 @@ async fn last_failure(
     upto: EventIndex,
 ) -> Result<Option<LastFailure>, ApiError> {
     let types = Some("attempt.logged".to_string());
-    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_spot_checks: false };
+    let filter =
+        EventFilter { job: Some(job), types, project: None, provider: None, subject: None, sees_spot_checks: false };
     let (events, _) =
         stream::page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
     Ok(events.into_iter().find_map(|event| match event.data {
@@ -85,9 +86,12 @@ async fn last_failure(
 /// Explains why an agent is or is not receiving work.
 #[utoipa::path(get, path = "/v1/agents/{id}/explain", operation_id = "explainAgent", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
-    security(("key" = ["agents:admin"])))]
+    security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn agent(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
-    let agent: AgentId = id.parse().map_err(|_| missing())?;
-    request.respond(|world| Explainer(world).agent(agent, true).map(Explanation::from).ok_or_else(missing)).await
+    let explain = |world: &World| {
+        let (agent, _) = request.access.agent(world, &id)?;
+        Explainer(world).agent(agent, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+    };
+    request.respond(explain).await
 }

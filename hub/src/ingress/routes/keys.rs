@@ -2,7 +2,7 @@
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -22,10 +22,13 @@ fn missing(id: &str) -> Problem {
     responses((status = 201, body = NewKey)), security(("key" = ["cluster:admin"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
-    let mut fact = requests::key(&body)?;
+    let (mut fact, project) = requests::key(&body)?;
+    let project = project.map(|text| request.hub().read(|world| request.access.project(world, &text)));
+    fact.project = project.transpose().map_err(|problem| ApiError::from(problem).at_field("project"))?;
+    let owner = if fact.provider.is_some() { "provider" } else { "project" };
     let secret = request.hub().clock().random::<{ key::SECRET_BYTES }>();
     fact.digest = key::digest(&secret);
-    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("project"))?;
+    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field(owner))?;
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),
@@ -33,6 +36,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
         label: fact.label,
         scopes: fact.scopes,
         project: fact.project.map(|p| p.to_string()),
+        provider: fact.provider.map(|p| p.to_string()),
         expires_at: fact.expires_at.map(|t| t.to_string()),
     };
     Ok(request.created(&committed, Some(format!("/v1/keys/{id}")), &created))
@@ -78,16 +82,23 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Revokes an API key permanently.
+///
+/// The last key that has `cluster:admin` and does not expire cannot be revoked.
 #[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revokeKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = ["cluster:admin"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number: KeyId = id.parse().map_err(|_| missing(&id))?;
     request.wait_for_consistency().await?;
-    let revoked = request.hub().read(|w| w.tenants.key(number).map(|k| k.revoked.is_some()));
-    let revoked = revoked.ok_or_else(|| missing(&id))?;
-    if !revoked {
+    let is_revoked = || request.hub().read(|w| w.tenants.key(number).map(|k| k.revoked.is_some()));
+    if !is_revoked().ok_or_else(|| missing(&id))? {
         match request.commit(&Value::Null, KeyRevoked { key: number }).await {
-            Err(rejected) if rejected.0.code == Code::InvalidTransition => request.barrier().await?,
+            Err(rejected) if rejected.0.code == Code::InvalidTransition => {
+                // It is no error if another request revoked the key first.
+                request.barrier().await?;
+                if is_revoked() != Some(true) {
+                    return Err(rejected);
+                }
+            }
             other => drop(other?),
         }
     }

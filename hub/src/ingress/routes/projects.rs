@@ -10,16 +10,14 @@ use forge_api::Problem;
 use forge_api::ledger::Transfer;
 use forge_api::page::{Page, PageParams};
 use forge_api::project::{self as api, Project};
-use forge_api::requests::{self, CreditsRequest, ProjectRequest, QuotaRequest};
+use forge_api::requests::{self, CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::tenants::Project as ProjectRecord;
 
-/// Parses a project ID, returning 404 if the caller is not allowed to see the project.
+/// Resolves a project's ID or name, returning 404 if the caller is not allowed to see the project.
 fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
-    let number: Option<ProjectId> = id.parse().ok();
-    let visible = number.filter(|p| request.has_scope(Scope::ClusterAdmin) || request.key_project == Some(*p));
-    visible.ok_or_else(|| Problem::not_found(format!("project {id}")))
+    request.hub().read(|world| request.access.project(world, id))
 }
 
 /// Creates a project.
@@ -43,10 +41,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let name = request.parameter("name");
     request
         .respond(|world| {
-            let all = request.has_scope(Scope::ClusterAdmin);
             let projects = paging.in_order(world.tenants.projects()).filter(|(id, _)| paging.includes(id.0));
             let projects = projects.filter(|(_, p)| name.is_none_or(|n| p.name == n));
-            let projects = projects.filter(|(id, _)| all || request.key_project == Some(*id));
+            let projects = projects.filter(|(id, _)| request.access.sees_project(*id));
             let used = world.accumulator_bytes_by_project();
             let used = |id: ProjectId| used.get(&id).copied().unwrap_or(0);
             Ok(paging.page_of(projects.map(|(id, p)| (id.0, Project::of(id, p, world, used(id)))), world.head.events))
@@ -55,23 +52,35 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns a project.
-#[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path)),
+#[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = Project)), security(("key" = [])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number = visible_project(&request, &id)?;
-    request
-        .respond(|world| {
-            let project = world.tenants.project(number);
-            let used = world.accumulator_bytes_by_project().remove(&number).unwrap_or(0);
-            project
-                .map(|p| Project::of(number, p, world, used))
-                .ok_or_else(|| Problem::not_found(format!("project {id}")))
-        })
-        .await
+    request.respond(|world| project_body(world, number)).await
+}
+
+fn project_body(world: &World, id: ProjectId) -> Result<Project, Problem> {
+    let project = world.tenants.project(id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
+    Ok(Project::of(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
+}
+
+/// Changes a project's name or fair-share weight.
+///
+/// A new weight applies to the shards that are assigned from now on, including those of running jobs.
+#[utoipa::path(patch, path = "/v1/projects/{id}", operation_id = "changeProject", tag = "projects",
+    params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectChangeRequest, responses((status = 200, body = Project)),
+    security(("key" = ["cluster:admin"])))]
+pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let number = visible_project(&request, &id)?;
+    request.require_scope(&[Scope::ClusterAdmin])?;
+    let body = request.json_body_or_empty(body).await?;
+    let committed = request.commit(&body, requests::project_change(&body, number)?).await?;
+    let project = request.hub().read(|world| project_body(world, number))?;
+    Ok(request.respond_committed(StatusCode::OK, &committed, &project))
 }
 
 /// Returns a project's quota and usage.
-#[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path)),
+#[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = api::Quota)), security(("key" = [])))]
 pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number = visible_project(&request, &id)?;
@@ -91,7 +100,7 @@ fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Pr
 
 /// Replaces a project's quota. Send `If-Match` to guard against concurrent changes.
 #[utoipa::path(put, path = "/v1/projects/{id}/quota", operation_id = "setQuota", tag = "projects",
-    params(("id" = String, Path), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
+    params(("id" = String, Path, description = "Project ID or name"), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
     responses((status = 200, body = api::Quota)), security(("key" = ["cluster:admin"])))]
 pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let number = visible_project(&request, &id)?;
@@ -114,14 +123,29 @@ pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) 
 
 /// Issues credits to a project.
 #[utoipa::path(post, path = "/v1/projects/{id}/credits", operation_id = "issueCredits", tag = "projects",
-    params(("id" = String, Path)), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
+    params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
     security(("key" = ["cluster:admin"])))]
 pub async fn issue(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    let number = visible_project(&request, &id)?;
+    transfer(&request, &id, body, Event::from).await
+}
+
+/// Takes back some of a project's available credits.
+///
+/// Credits that jobs have spent or reserved cannot be revoked. The ledger shows both the issue and its reversal.
+#[utoipa::path(post, path = "/v1/projects/{id}/credits/revoke", operation_id = "revokeCredits", tag = "projects",
+    params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
+    security(("key" = ["cluster:admin"])))]
+pub async fn revoke(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let reversed = |CreditsIssued { project, amount, reference }| CreditsRevoked { project, amount, reference }.into();
+    transfer(&request, &id, body, reversed).await
+}
+
+async fn transfer(request: &ApiRequest, id: &str, body: Body, event: fn(CreditsIssued) -> Event) -> ApiResult {
+    let number = visible_project(request, id)?;
     request.require_scope(&[Scope::ClusterAdmin])?;
     let body = request.json_body(body).await?;
     let fact = requests::credits(&body, number)?;
-    let committed = request.commit(&body, fact.clone()).await?;
+    let committed = request.commit(&body, event(fact.clone())).await?;
     let transfer = Transfer {
         transfer: TransferId::from_event(committed.index).to_string(),
         project: number.to_string(),

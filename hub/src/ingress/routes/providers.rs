@@ -35,14 +35,15 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 /// Lists providers.
 #[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "agents",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Provider>)),
-    security(("key" = ["agents:admin"])))]
+    security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["name"], false)?;
     let name = request.parameter("name");
     request
         .respond(|world| {
             let providers = paging.in_order(world.agents.providers()).filter(|(id, _)| paging.includes(id.0));
-            let providers = providers.filter(|(_, p)| name.is_none_or(|n| p.name == n));
+            let providers =
+                providers.filter(|(id, p)| request.access.sees_provider(*id) && name.is_none_or(|n| p.name == n));
             Ok(paging.page_of(providers.map(|(id, p)| (id.0, Provider::of(id, &p.name, world))), world.head.events))
         })
         .await
@@ -50,10 +51,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Returns a provider and its earnings.
 #[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "agents", params(("id" = String, Path)),
-    responses((status = 200, body = Provider)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = Provider)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("provider {id}"));
-    let number: ProviderId = id.parse().map_err(|_| missing())?;
+    let number = request.access.provider(&id)?;
     request
         .respond(|world| {
             let provider = world.agents.provider(number);

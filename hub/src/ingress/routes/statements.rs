@@ -8,7 +8,6 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
-use forge_api::event::EventData;
 use forge_api::ledger::{LedgerEntry, Statement};
 use forge_api::{Problem, page::Page, text};
 use forge_event::*;
@@ -24,7 +23,7 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
 #[utoipa::path(get, path = "/v1/ledger/accounts/{id}/entries", operation_id = "listAccountEntries", tag = "ledger",
     params(("id" = String, Path, description = "Account name as returned by `GET /v1/ledger/accounts`, such as `project:p3:available`"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
-    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["ledger:read"])))]
+    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["ledger:read"]), ("key" = ["provider"])))]
 pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &[], true)?;
     let view = request.view().await?.fixed();
@@ -43,20 +42,21 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns an account statement for a period: opening balance, entries and closing balance.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
-    params(("account" = Option<String>, Query, description = "Default: the project's available credits"),
+    params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
         ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("format" = Option<String>, Query, description = "`json` or `csv`")),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
-    security(("key" = ["ledger:read"])))]
+    security(("key" = ["ledger:read"]), ("key" = ["provider"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
     let from = request.parse_parameter("from", text::day_or_time)?.unwrap_or(Timestamp(0));
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
     let format = request.parameter_list_of("format", &["json", "csv"])?;
     let view = request.view().await?.fixed();
-    let account = match request.parameter("account") {
-        Some(id) => visible(&request, &view, id)?,
-        None => Account::ProjectAvailable(request.project()?),
+    let account = match (request.parameter("account"), request.access.provider) {
+        (Some(id), _) => visible(&request, &view, id)?,
+        (None, Some(provider)) => Account::ProviderPayable(provider),
+        (None, None) => Account::ProjectAvailable(request.project()?),
     };
     let now = |w: &World| (EventIndex(w.head.events), w.ledger.balance(account));
     let (head, mut balance) = view.read(now);
@@ -104,6 +104,10 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
 fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiError> {
     let missing = || Problem::not_found(format!("account {id}"));
     let account: Account = id.parse().map_err(|_| missing())?;
+    if let Some(provider) = request.access.provider {
+        // The entries of its `held` account would reveal jobs and spot checks.
+        return if account == Account::ProviderPayable(provider) { Ok(account) } else { Err(missing().into()) };
+    }
     let sees_all = request.has_scope(Scope::ClusterAdmin) || request.has_scope(Scope::AuditRead);
     let project = request.requested_project()?.or(request.key_project);
     let is_visible = |world: &World| sees_all || project.is_some_and(|project| belongs(account, project, world));
@@ -125,13 +129,7 @@ impl Change {
         let entries = event.data.entries().iter().filter(|entry| entry.account == account);
         let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
         let job = event.subject.clone().filter(|subject| subject.parse::<JobId>().is_ok());
-        let reference = match &event.data {
-            EventData::CreditsIssued { reference, .. } | EventData::PayoutConfirmed { reference, .. } => {
-                Some(reference)
-            }
-            _ => None,
-        };
-        let reference = reference.filter(|reference| !reference.is_empty()).cloned();
+        let reference = event.data.reference().map(String::from);
         let (index, at) = (event.place.index, event.place.at);
         (amount != 0).then_some(Change { index, at, event: event.name, amount, job, reference })
     }
@@ -165,17 +163,25 @@ impl<'r> History<'r> {
         let types = match account {
             Account::ProjectAvailable(id) => {
                 project = Some(id);
-                "credits.issued,credit.held,credit.released,credit.refunded,credit.voided"
+                "credits.*,credit.held,credit.released,credit.refunded,credit.voided"
             }
             Account::JobEscrow(id) => {
                 job = Some(id);
                 "credit.*"
             }
-            Account::EquityIssued => "credits.issued,payout.confirmed",
+            Account::ProviderPayable(_) => "credit.posted,payout.confirmed",
+            Account::EquityIssued => "credits.*,payout.confirmed",
             _ => "credit.*,payout.confirmed",
         };
         // The job pays for the verification it requested. A payment reveals that a spot check finished, but not its shard.
-        let filter = EventFilter { job, types: Some(types.into()), project, subject: None, sees_spot_checks: true };
+        let filter = EventFilter {
+            job,
+            types: Some(types.into()),
+            project,
+            provider: None,
+            subject: None,
+            sees_spot_checks: true,
+        };
         History { request, view, account: account.to_string(), filter, upto: Some(upto) }
     }
 

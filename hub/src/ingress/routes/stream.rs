@@ -41,6 +41,8 @@ pub struct EventFilter {
     pub types: Option<String>,
     /// `None` selects all projects, for auditors.
     pub project: Option<ProjectId>,
+    /// Selects the events that this provider's keys may see.
+    pub provider: Option<ProviderId>,
     /// A subject that is not a job.
     pub subject: Option<String>,
     /// Whether the caller is allowed to see the spot checks of active jobs.
@@ -86,6 +88,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::NodeLost(_)
         | Event::SegmentArchived(_)
         | Event::ProjectCreated(_)
+        | Event::ProjectChanged(_)
         | Event::KeyCreated(_)
         | Event::KeyRevoked(_)
         | Event::ProviderCreated(_)
@@ -107,6 +110,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::ResultsSigned(_)
         | Event::JobReduced(_)
         | Event::CreditsIssued(_)
+        | Event::CreditsRevoked(_)
         | Event::CreditPosted(_)
         | Event::CreditForfeited(_)
         | Event::PayoutRequested(_)
@@ -151,6 +155,7 @@ impl EventFilter {
             let chosen = batch.events().filter(|(index, event)| takes(*index, event));
             let own = chosen
                 .filter(|(index, event)| self.project.is_none_or(|p| world.project_of(*index, event) == Some(p)))
+                .filter(|(index, event)| self.provider.is_none_or(|p| world.provider_of(*index, event) == Some(p)))
                 .filter(|(_, event)| self.sees_spot_checks || !reveals_spot_check(event, world));
             let shown = own.map(|(index, event)| {
                 let fact = batch.facts.get((index.0 - batch.first().0) as usize);
@@ -332,7 +337,7 @@ impl EventStream {
         until_terminal: bool,
     ) -> Result<EventStream, ApiError> {
         let rest = &request.rest;
-        let project = request.key_project;
+        let project = request.tenant;
         let permits = [rest.concurrency.acquire_in_project(project)?, rest.concurrency.acquire_at_node()?];
         rest.metrics.sse_clients.inc();
         let mut stream = EventStream {

@@ -1,6 +1,7 @@
 //! Constraints on path and query parameters, for the OpenAPI document.
 
 use forge_adapters::Registry;
+use forge_api::ledger::PayoutState;
 use forge_api::page;
 use forge_api::project::KeyState;
 use forge_api::shard::ShardState;
@@ -73,7 +74,7 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
         ("id", "shards") => json!({"pattern": r"^j(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,8})$"}),
         ("id", "cluster") => id('n'),
         ("id", "providers") => id('v'),
-        ("id", "jobs" | "agents" | "projects" | "keys") => id(resource.chars().next()?),
+        ("id", "jobs" | "agents" | "keys") => id(resource.chars().next()?),
         _ => return None,
     })
 }
@@ -95,10 +96,11 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("created_after" | "created_before", _) => json!({"format": "date-time"}),
         ("kind", _) => list_of(Registry.kinds()),
         ("key", _) => json!({"pattern": "^(self|k(0|[1-9][0-9]{0,18}))$"}),
-        ("project", _) => id('p'),
+        ("project", _) => json!({"minLength": 1}),
         ("provider", _) => id('v'),
         ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
+        ("state", "payouts") => list_of(PayoutState::ALL.map(PayoutState::name)),
         ("state", "keys") => list_of(KeyState::ALL.map(KeyState::name)),
         ("state", _) if path.ends_with("/shards") => list_of(ShardState::ALL.map(ShardState::name)),
         ("state", "jobs") => list_of(JobState::ALL.map(JobState::name)),

@@ -49,7 +49,14 @@ pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_e
     let id = KeyId(world.head.events + 1);
     let scopes = SCOPES.to_vec();
     let digest = key::digest(&secret);
-    let own = forge_event::KeyCreated { label: label.into(), scopes, project: None, expires_at: None, digest };
+    let own = forge_event::KeyCreated {
+        label: label.into(),
+        scopes,
+        project: None,
+        provider: None,
+        expires_at: None,
+        digest,
+    };
     world.begin_batch(world.at, [0; 32]);
     world.apply(None, &own.into(), &Registry);
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);

@@ -71,7 +71,7 @@ impl Counts {
         let mut counts = Counts {
             open_checks: world.verification.spot_checks().count(),
             checks_percent: world.verification.checks_percent(None).into(),
-            open_payouts: world.ledger.payouts().count() as u64,
+            open_payouts: world.ledger.pending_payout_count(),
             ledger_sum: world.ledger.sum(),
             accumulators: world.accumulator_usage(),
             ..Counts::default()

@@ -16,8 +16,19 @@ type Label = (&'static str, String);
 type Amount = Counter<f64, AtomicU64>;
 
 const CHECKS: [&str; 4] = ["confirmed", "disputed", "wrong", "abandoned"];
-const FLOWS: [&str; 10] =
-    ["issued", "reserved", "released", "charged", "refunded", "earned", "voided", "shared", "forfeited", "paid"];
+const FLOWS: [&str; 11] = [
+    "issued",
+    "revoked",
+    "reserved",
+    "released",
+    "charged",
+    "refunded",
+    "earned",
+    "voided",
+    "shared",
+    "forfeited",
+    "paid",
+];
 
 #[derive(Debug)]
 pub struct EventCounters {
@@ -70,7 +81,8 @@ impl EventCounters {
         let help = "Number of spot checks, by outcome. `wrong`: the agent was proven wrong; \
             `disputed`: awaiting a tie-breaker; `abandoned`: no eligible agent";
         registry.register("spot_checks", help, self.checks.clone());
-        let help = "Credit flows: `issued` to projects, `reserved` for jobs and `released` afterwards, `charged` for results, \
+        let help = "Credit flows: `issued` to projects and `revoked` from them, `reserved` for jobs and `released` \
+            afterwards, `charged` for results, \
             `earned` by providers, `forfeited` by dishonest agents, and `paid` out. Unsigned results are recomputed, so \
             subtract `refunded` from `charged` and `voided` from `earned`. Also subtract `shared`, which agents passed on to \
             those that recomputed their results";
@@ -119,6 +131,7 @@ impl EventCounters {
             Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
             Event::SpotCheckAbandoned(e) => self.check("abandoned", e.shards.count()),
             Event::CreditsIssued(e) => self.credit("issued", e.amount),
+            Event::CreditsRevoked(e) => self.credit("revoked", e.amount),
             Event::CreditHeld(e) => self.credit("reserved", e.amount),
             Event::CreditReleased(e) => self.credit("released", e.amount),
             Event::CreditAccrued(e) => {

@@ -75,10 +75,12 @@ pub fn events() -> Vec<Event> {
         NodeLost { node, term: 7 }.into(),
         SegmentArchived { node, first: EventIndex(1), last: EventIndex(65_540), digest: digest(5) }.into(),
         ProjectCreated { name: "ocean".into(), quota: Some(Credits(1)), weight: 3 }.into(),
+        ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300) }.into(),
         KeyCreated {
             label: "ci".into(),
             scopes: Scope::ALL.into(),
             project: Some(ProjectId(3)),
+            provider: None,
             expires_at: None,
             digest: digest(6),
         }
@@ -155,6 +157,7 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         CreditsIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
+        CreditsRevoked { project: ProjectId(3), amount: Credits(900_000_000), reference: "typo".into() }.into(),
         JobAdmitted { job, reserved: Credits(12_500_000) }.into(),
         JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
         JobFailed { job, code: "attempts-exhausted".into(), detail: "shard j1842.3".into() }.into(),

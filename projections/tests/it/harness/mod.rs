@@ -64,6 +64,7 @@ impl Hub {
                 label: "admin".into(),
                 scopes: Scope::ALL.into(),
                 project: Some(ProjectId(4)),
+                provider: None,
                 expires_at: None,
                 digest: Digest::default(),
             }

@@ -317,7 +317,7 @@ impl Driver {
             Action::Payout { provider, part } => {
                 let provider = pick(&self.providers, provider).unwrap();
                 let (world, hub) = (&self.hub.leader, &self.hub);
-                let open = world.ledger.payouts().find(|(_, payout)| payout.provider == provider);
+                let open = world.ledger.pending_payout(provider);
                 let fact = match open.map(|(id, open)| (id, open.amount)) {
                     None => {
                         let amount = Credits(world.ledger.payable(provider).0 * u128::from(part) / 255);

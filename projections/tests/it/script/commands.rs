@@ -33,10 +33,6 @@ impl Runner {
                     self.hub.issue(id, credits(amount).0);
                 }
             }
-            ["issue", amount, "credits", "to", project] => {
-                self.hub.issue(self.projects[project], credits(amount).0);
-                self.record_decisions();
-            }
             ["enrol", kind @ ("anchor" | "agent"), name] => {
                 let provider = command.options.get("provider").copied().unwrap_or("v");
                 if !self.providers.contains_key(provider) {
@@ -65,6 +61,17 @@ impl Runner {
             ["submit", job, ..] => {
                 self.jobs.insert(job.into(), JobId::from_event(index));
                 self.submission(command)
+            }
+            ["set", "project", name] => {
+                let weight = Some(command.number("weight", 1) as u16);
+                self.hub.api_fact(ProjectChanged { project: self.projects[name], name: None, weight })
+            }
+            [verb @ ("issue" | "revoke"), amount, "credits", _, project] => {
+                let (project, amount, reference) = (self.projects[project], credits(amount), String::new());
+                match verb {
+                    "issue" => self.hub.api_fact(CreditsIssued { project, amount, reference }),
+                    _ => self.hub.api_fact(CreditsRevoked { project, amount, reference }),
+                }
             }
             ["cancel", job] => {
                 self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
@@ -101,8 +108,8 @@ impl Runner {
                 self.hub.api_fact(PayoutRequested { provider: self.providers[provider], amount: credits(amount) })
             }
             [verb @ ("pay" | "reject"), provider] => {
-                let (open, provider) = (&self.hub.leader.ledger, self.providers[provider]);
-                let payout = open.payouts().find(|(_, payout)| payout.provider == provider);
+                let provider = self.providers[provider];
+                let payout = self.hub.leader.ledger.pending_payout(provider);
                 let (payout, amount) =
                     payout.map(|(id, p)| (id, p.amount)).expect("the provider should have a pending payout");
                 match verb {

@@ -1,0 +1,75 @@
+//! Which projects, providers and agents an API key may refer to. Anything else is reported as not found, so that a key
+//! cannot learn whether it exists.
+
+use forge_api::{Code, Problem};
+use forge_event::{AgentId, ProjectId, ProviderId, Scope};
+use forge_projections::World;
+use forge_projections::agents::Agent;
+use forge_projections::tenants::Key;
+
+/// Maximum number of projects that the error for an ambiguous name lists.
+const CANDIDATES_MAX: usize = 10;
+
+/// The part of the cluster that is visible to an API key.
+#[derive(Clone, Copy)]
+pub struct Access {
+    project: Option<ProjectId>,
+    /// Set for a provider key.
+    pub provider: Option<ProviderId>,
+    is_admin: bool,
+}
+
+impl Access {
+    pub fn of(key: &Key) -> Access {
+        Access { project: key.project, provider: key.provider, is_admin: key.has(Scope::ClusterAdmin) }
+    }
+
+    pub fn sees_project(self, id: ProjectId) -> bool {
+        self.is_admin || self.project == Some(id)
+    }
+
+    /// Returns whether a key that may call a route about providers or agents sees this provider.
+    pub fn sees_provider(self, id: ProviderId) -> bool {
+        self.provider.is_none_or(|own| own == id)
+    }
+
+    /// Resolves a project's ID or name. An ID takes precedence, and is not checked for existence.
+    ///
+    /// # Errors
+    /// 404 if the key sees no such project, or 400 if it sees several of that name.
+    pub fn project(self, world: &World, text: &str) -> Result<ProjectId, Problem> {
+        let missing = || Problem::not_found(format!("project {text}"));
+        if let Ok(id) = text.parse() {
+            return if self.sees_project(id) { Ok(id) } else { Err(missing()) };
+        }
+        let named = world.tenants.projects().filter(|(id, project)| self.sees_project(*id) && project.name == text);
+        match named.map(|(id, _)| id).take(CANDIDATES_MAX).collect::<Vec<_>>().as_slice() {
+            [] => Err(missing()),
+            [only] => Ok(*only),
+            many => {
+                let ids = many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                let detail = format!("more than one project is named `{text}`: {ids}");
+                Err(Problem::new(Code::InvalidRequest, detail).with_fix("use the project's ID"))
+            }
+        }
+    }
+
+    /// Parses a provider's ID, which is not checked for existence.
+    ///
+    /// # Errors
+    /// 404 if it is malformed or the key belongs to another provider.
+    pub fn provider(self, text: &str) -> Result<ProviderId, Problem> {
+        let id = text.parse().ok().filter(|id| self.sees_provider(*id));
+        id.ok_or_else(|| Problem::not_found(format!("provider {text}")))
+    }
+
+    /// Looks up an agent by its ID.
+    ///
+    /// # Errors
+    /// 404 if it does not exist or the key belongs to another provider.
+    pub fn agent<'w>(self, world: &'w World, text: &str) -> Result<(AgentId, &'w Agent), Problem> {
+        let found = text.parse::<AgentId>().ok().and_then(|id| Some((id, world.agents.get(id)?)));
+        let found = found.filter(|(_, agent)| self.sees_provider(agent.provider));
+        found.ok_or_else(|| Problem::not_found(format!("agent {text}")))
+    }
+}
