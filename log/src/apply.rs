@@ -4,12 +4,12 @@ use crate::files::Files;
 use crate::log::Fault;
 use crate::machine::{CommittedBatch, FrozenState, Machine};
 use crate::options::Executor;
-use crate::snapshot::{self, SnapshotFile, SnapshotHead};
+use crate::snapshot::{self, SnapshotFile, SnapshotHead, SnapshotReader};
 use crate::store::LogStore;
 use crate::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, Types, term_of};
 use bytes::Bytes;
-use forge_event::Head;
 use forge_event::codec::decode_with_spans;
+use forge_event::{Head, RulesVersion};
 use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -179,24 +179,18 @@ impl Applier {
     }
 
     async fn install(&mut self, file: SnapshotFile) -> io::Result<()> {
-        let files = self.files.clone();
-        let work = move || {
-            let (head, state) = file.read()?;
-            // Only now is a received snapshot moved into the snapshot directory, so that a restart never loads one
-            // that Raft did not install.
-            let ours = std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(&files)) && file.is_kept();
-            let file = if ours { file } else { SnapshotFile::write(files, &head, &state)? };
-            Ok((file, head, state))
-        };
-        let (file, head, state) =
-            self.executor.offload("forge-snapshot-read", work).await.map_err(|error| self.fail_store(error))?;
-        let machine = &self.machine;
-        let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&mut state.as_slice())))
-            .unwrap_or_else(|_| Err(io::Error::other("the state machine panicked")));
-        restored.map_err(|reason| self.halt(format!("cannot restore {}: {reason}", file.name)))?;
-        if self.machine.head() != head.head {
-            return Err(self.halt(format!("the state in {} does not match its header", file.name)));
+        if let Ok(header) = file.open().map(|reader| reader.header) {
+            self.progress.next.send_replace(AppliedPosition { log_id: header.log_id, head: header.head });
         }
+        let (files, machine, name) = (self.files.clone(), self.machine.clone(), file.name.clone());
+        let work = move || Ok(load(&file, &files, &*machine));
+        let head = match self.executor.offload("forge-snapshot-read", work).await {
+            Ok(Ok(head)) => head,
+            Ok(Err(LoadError::Disk(error))) => return Err(self.fail_store(error)),
+            Ok(Err(LoadError::Machine(error))) | Err(error) => {
+                return Err(self.halt(format!("cannot restore {name}: {error}")));
+            }
+        };
         if let Some(id) = head.log_id {
             self.store.installed(id.index);
         }
@@ -205,8 +199,44 @@ impl Applier {
         self.head = head.head;
         self.publish();
         self.progress.due.send_modify(|_| {});
-        snapshot::remove_older(&self.files, &file)
+        Ok(())
     }
+}
+
+/// Why a snapshot could not be loaded.
+enum LoadError {
+    /// The disk failed or returned corrupt data.
+    Disk(io::Error),
+    /// The snapshot is intact, but this build cannot use it.
+    Machine(io::Error),
+}
+
+/// Replaces the machine's state with a snapshot, and its projection too if the snapshot came from a peer. Blocks.
+fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> Result<SnapshotHead, LoadError> {
+    let disk = |error| LoadError::Disk(file.named(error));
+    let open = || match SnapshotReader::open(file.bytes(), machine.rules_version()) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(LoadError::Machine(error)),
+        opened => opened.map_err(disk),
+    };
+    let mut reader = open()?;
+    let head = reader.header.clone();
+    if !file.is_kept() {
+        reader.section(|_| ()).map_err(disk)?;
+        reader.section(|dump| machine.import_projection(dump)).map_err(disk)?.map_err(LoadError::Machine)?;
+    }
+    if !file.is_kept() || !std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files)) {
+        // Only now does the state go to the snapshot directory, so that a restart never loads one that Raft did not
+        // install, or one that is ahead of the projection.
+        let mut reader = open()?;
+        let copy = |out: &mut dyn io::Write| reader.section(|state| io::copy(state, out))?.map(drop);
+        let kept = SnapshotFile::write(files.clone(), &head, copy).map_err(LoadError::Disk)?;
+        snapshot::remove_older(files, &kept).map_err(LoadError::Disk)?;
+    }
+    open()?.section(|state| machine.restore(state)).map_err(disk)?.map_err(LoadError::Machine)?;
+    if machine.head() != head.head {
+        return Err(LoadError::Machine(io::Error::other("the state does not match its header")));
+    }
+    Ok(head)
 }
 
 impl RaftStateMachine<Types> for Applier {
@@ -248,6 +278,7 @@ impl RaftStateMachine<Types> for Applier {
             freeze: Mutex::new(Some(self.machine.freeze())),
             meta: self.meta(),
             head: self.head,
+            rules_version: self.machine.rules_version(),
             store: self.store.clone(),
             files: self.files.clone(),
             executor: self.executor.clone(),
@@ -260,13 +291,13 @@ impl RaftStateMachine<Types> for Applier {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<openraft::alias::SnapshotOf<Types, SnapshotFile>>> {
         let Some(file) = snapshot::newest(&self.files)? else { return Ok(None) };
-        let head = file.head().map_err(|error| self.fail_store(error))?;
+        let head = file.open().map_err(|error| self.fail_store(error))?.header;
         Ok(Some(as_snapshot(file, head)))
     }
 }
 
 /// Converts a snapshot file to openraft's type.
-pub fn as_snapshot(file: SnapshotFile, head: SnapshotHead) -> openraft::alias::SnapshotOf<Types, SnapshotFile> {
+pub(crate) fn as_snapshot(file: SnapshotFile, head: SnapshotHead) -> openraft::alias::SnapshotOf<Types, SnapshotFile> {
     let meta = SnapshotMeta { last_log_id: head.log_id, last_membership: head.members };
     Snapshot { meta, snapshot: file }
 }
@@ -277,6 +308,7 @@ pub struct Builder {
     freeze: Mutex<Option<FrozenState>>,
     meta: SnapshotMeta,
     head: Head,
+    rules_version: RulesVersion,
     store: LogStore,
     files: Arc<dyn Files>,
     executor: Executor,
@@ -289,13 +321,13 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let freeze = self.freeze.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let freeze = freeze.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
-        let (head, files, space) = (self.head, self.files.clone(), self.store.space());
+        let head = SnapshotHead::new(self.rules_version, self.head, log_id, members);
+        let (files, space) = (self.files.clone(), self.store.space());
         let work = move || {
-            let mut state = Vec::new();
-            freeze(&mut state)?;
-            let head = SnapshotHead::new(log_id, members, head, state.len() as u64);
-            snapshot::make_room(&files, head.state_bytes)?;
-            let file = space.write(head.state_bytes, || SnapshotFile::write(files.clone(), &head, &state))?;
+            // The size is unknown until the snapshot has been written, so expect that of the previous one.
+            let bytes = snapshot::newest(&files)?.map_or(Ok(0), |previous| files.length(&previous.name))?;
+            snapshot::make_room(&files, bytes)?;
+            let file = space.write(bytes, || SnapshotFile::write(files.clone(), &head, &freeze))?;
             snapshot::remove_older(&files, &file)?;
             Ok(file)
         };

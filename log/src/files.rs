@@ -6,7 +6,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
 /// Suffix of a file that is still being written.
 const UNFINISHED: &str = ".tmp";
@@ -58,6 +58,49 @@ pub trait FileWriter: Send {
 
     /// Commits the file atomically: fsync, rename, then fsync the directory.
     fn finish(self: Box<Self>) -> io::Result<()>;
+}
+
+/// Adapts a [`FileWriter`] to [`Write`], without buffering.
+pub(crate) struct AsWrite<'a>(pub &'a mut dyn FileWriter);
+
+impl Write for AsWrite<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads one of the [`Files`] from start to end, without buffering.
+pub struct FileReader {
+    files: Arc<dyn Files>,
+    name: String,
+    offset: u64,
+}
+
+impl FileReader {
+    pub fn new(files: Arc<dyn Files>, name: String) -> FileReader {
+        FileReader { files, name, offset: 0 }
+    }
+
+    /// Returns the size of the whole file in bytes.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    pub fn length(&self) -> io::Result<u64> {
+        self.files.length(&self.name)
+    }
+}
+
+impl Read for FileReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let part = self.files.read_at(&self.name, self.offset, buffer.len())?;
+        buffer[..part.len()].copy_from_slice(&part);
+        self.offset += part.len() as u64;
+        Ok(part.len())
+    }
 }
 
 /// [`Files`] on the local file system.

@@ -48,6 +48,7 @@ pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
 pub use crate::role::{PeerStatus, Role, RoleState, Status};
 pub use crate::runtime::seed_this_thread;
 pub use crate::shortage::is_shortage;
+pub use crate::snapshot::{SnapshotReader, SnapshotWriter, is_snapshot};
 pub use crate::store::POISON_FILE;
 
 /// Creates an empty log for a new node in `folder`.

@@ -1,5 +1,7 @@
 //! The [`Log`] trait and its result and error types.
 
+use crate::files::FileReader;
+use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use bytes::Bytes;
 use forge_event::archive::{Header, MAGIC, Trailer, encode_header, encode_trailer};
@@ -84,6 +86,8 @@ pub enum ReadError {
         "events {first} to {last} are unavailable on this node: their segment is damaged or missing; try another node"
     )]
     Damaged { first: EventIndex, last: EventIndex },
+    #[error("the log has been pruned up to event {last}")]
+    Pruned { last: EventIndex },
     #[error("{reason}")]
     Unsupported { reason: String },
     #[error("{what} is corrupt")]
@@ -181,13 +185,36 @@ pub trait Log: Send + Sync + 'static {
     /// Takes a snapshot and returns its Raft index.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, NotReady>>;
 
-    /// Returns the state from the newest local snapshot whose last event is after `after` and at most `upto`. May
-    /// block.
+    /// Opens the newest local snapshot whose last event is after `after` and at most `upto`, for a
+    /// [`SnapshotReader`](crate::SnapshotReader). It has no projection. There is always one at [`Log::pruned`], unless
+    /// it is damaged. May block.
     ///
     /// # Errors
-    /// On I/O errors, or if the snapshot is corrupt.
-    fn state_between(&self, _after: EventIndex, _upto: EventIndex) -> io::Result<Option<Vec<u8>>> {
+    /// On I/O errors, or if a snapshot's header is corrupt.
+    fn snapshot_between(&self, _after: EventIndex, _upto: EventIndex) -> io::Result<Option<FileReader>> {
         Ok(None)
+    }
+
+    /// Streams the newest local snapshot together with the projection, and returns the head of its state. The
+    /// projection may be ahead of that. A [`SnapshotReader`](crate::SnapshotReader) reads the two as sections.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no snapshot yet: call [`Log::snapshot`] first.
+    fn export_snapshot(&self) -> io::Result<(Head, BoxStream<'static, io::Result<Bytes>>)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces this node's segments and snapshots up to `head` with `state`, which must be the state at `head`.
+    ///
+    /// # Errors
+    /// If no local segment ends at `head`, or on I/O errors. No event is removed before the state is durable.
+    fn prune(&self, _head: Head, _state: FrozenState) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+
+    /// Returns the last event that this node has pruned, or 0.
+    fn pruned(&self) -> EventIndex {
+        EventIndex(0)
     }
 
     /// Purges Raft entries that are both covered by a snapshot and archived. `archived` is the last event that a

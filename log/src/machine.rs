@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forge_event::codec::EventSpans;
-use forge_event::{EventBatch, Head, Term};
+use forge_event::{EventBatch, Head, RulesVersion, Term};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
@@ -20,8 +20,9 @@ pub struct CommittedBatch {
     pub term: Term,
 }
 
-/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered.
-pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered. It is called
+/// again if the disk was full.
+pub type FrozenState = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The replicated state, implemented by the hub.
 ///
@@ -33,6 +34,9 @@ pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 pub trait Machine: Send + Sync + 'static {
     /// The chain head after the last applied batch.
     fn head(&self) -> Head;
+
+    /// The version of the rules, which snapshots record. A snapshot with any other version is rejected.
+    fn rules_version(&self) -> RulesVersion;
 
     /// Applies batches in order. The log has already checked that each one extends its predecessor.
     ///

@@ -3,6 +3,7 @@
 use crate::files::Files;
 use forge_event::NodeId;
 use forge_network::PublicKey;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub struct Timing {
     pub heartbeat_ms: u64,
     pub election_ms_min: u64,
     pub election_ms_max: u64,
-    /// Timeout for a snapshot transfer.
+    /// Timeout for each step of a snapshot transfer.
     pub snapshot_ms_max: u64,
 }
 
@@ -86,5 +87,11 @@ impl Options {
             segment_events: forge_event::limits::SEGMENT_EVENTS,
             purge_keep_entries: PURGE_KEEP_ENTRIES,
         }
+    }
+
+    /// Seals smaller segments and retains correspondingly fewer Raft entries, for tests and benchmarks.
+    pub fn with_segment_events(self, segment_events: NonZeroU64) -> Options {
+        let segment_events = segment_events.get();
+        Options { segment_events, purge_keep_entries: self.purge_keep_entries.min(segment_events), ..self }
     }
 }

@@ -3,6 +3,8 @@
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -30,7 +32,7 @@ pub struct Node {
     pub removed: bool,
     /// The last `node.lost` event. Cleared when the node becomes leader or an agent connects to it.
     pub lost: Option<EventIndex>,
-    /// The last event that the node has archived and verified.
+    /// The last event that the node has archived and verified, or that has been pruned.
     pub archived_upto: EventIndex,
 }
 
@@ -51,10 +53,19 @@ pub struct Leader {
     pub started: EventIndex,
 }
 
+/// The end of the pruned part of the log. All zeros if nothing has been pruned.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Pruned {
+    pub last: EventIndex,
+    /// The log time of that event.
+    pub at: Timestamp,
+}
+
 /// Cluster membership and leadership.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Cluster {
     nodes: CowMap<NodeId, Node>,
+    pruned: Pruned,
     /// Keyed by the digest of the token.
     invites: CowMap<Digest, Invite>,
     leader: Option<Leader>,
@@ -64,7 +75,7 @@ pub struct Cluster {
     rooted_upto: EventIndex,
 }
 
-impl_root!(Cluster { nodes, invites; leader, extension_ms, rooted_upto });
+impl_root!(Cluster { nodes, invites; pruned, leader, extension_ms, rooted_upto });
 
 impl Cluster {
     /// Returns a node, even a removed one.
@@ -108,6 +119,15 @@ impl Cluster {
         upto.get(upto.len() / 2).copied().unwrap_or_default()
     }
 
+    /// Returns the last event that any member has archived.
+    pub fn archived_by_any(&self) -> EventIndex {
+        self.members().map(|(_, node)| node.archived_upto).max().unwrap_or_default()
+    }
+
+    pub fn pruned(&self) -> Pruned {
+        self.pruned
+    }
+
     /// Returns the log time at which a deadline passes, unless another outage extends it.
     pub fn time_of(&self, deadline: Deadline) -> Timestamp {
         Timestamp(deadline.0.saturating_add(self.extension_ms))
@@ -148,6 +168,14 @@ impl Cluster {
                     Rejection::internal("archive segments must be contiguous")
                 })
             }
+            Event::LogPruned(e) => {
+                let (first, archived) = (EventIndex(self.pruned.last.0 + 1), self.archived_by_any());
+                let rejected = |why: String| Rejection::invalid_transition("prune", why);
+                ensure(e.first == first, || rejected(format!("the export must start at event {first}")))?;
+                ensure(e.first <= e.last && e.last <= archived, || {
+                    rejected(format!("the export must end within the archive, which ends at event {archived}"))
+                })
+            }
             other => unreachable!("{} is not a fact about the cluster", other.name()),
         }
     }
@@ -179,6 +207,14 @@ impl Cluster {
             Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
             Event::NodeLost(e) => self.node_mut(e.node).lost = Some(index),
             Event::SegmentArchived(e) => self.node_mut(e.node).archived_upto = e.last,
+            Event::LogPruned(e) => {
+                self.pruned = Pruned { last: e.last, at: e.at };
+                // A node that is behind may never have these segments, and reports the ones after them.
+                let behind = self.members().filter(|(_, node)| node.archived_upto < e.last);
+                for id in behind.map(|(id, _)| id).collect::<Vec<_>>() {
+                    self.node_mut(id).archived_upto = e.last;
+                }
+            }
             Event::StateRooted(e) => self.rooted_upto = e.upto,
             other => unreachable!("{} is not an event about the cluster", other.name()),
         }
@@ -197,7 +233,7 @@ impl Cluster {
             public_key: e.public_key,
             removed: false,
             lost: None,
-            archived_upto: EventIndex(0),
+            archived_upto: self.pruned.last,
         };
         self.nodes.insert(e.node, node);
         let token = self.invites().find(|(_, invite)| Some(invite.index) == e.invite).map(|(token, _)| *token);

@@ -196,6 +196,10 @@ impl Machine for ObservedMachine {
         self.inner.head()
     }
 
+    fn rules_version(&self) -> forge_event::RulesVersion {
+        self.inner.rules_version()
+    }
+
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         let alive = self.alive.load(Ordering::Relaxed);
         if alive {

@@ -101,6 +101,30 @@ pub struct Damage {
     pub blobs: u64,
 }
 
+/// How far the node that served the request has pruned the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Pruning {
+    /// The last event that has been deleted, or 0.
+    pub pruned_index: u64,
+    /// Whether the node is still carrying out a request to prune further.
+    pub pending: bool,
+    /// What can be pruned before the time in `before`; null if that is nothing.
+    pub prunable: Option<Prunable>,
+}
+
+/// A range of archive segments that can be pruned.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Prunable {
+    /// Indices of the first and the last event.
+    pub first: u64,
+    pub last: u64,
+    /// Time of the last event.
+    pub last_at: String,
+    pub segments: u64,
+    /// Compressed size on each node.
+    pub bytes: u64,
+}
+
 /// Digest of a node's state at a log index.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct StateDigest {

@@ -128,6 +128,9 @@ codes! {
     HistoryArchived "history-archived" 410 no "History unavailable on this node"
         "This node does not have the log segments that contain the requested events. Try another node, or wait until this one has fetched them."
         "events before 65,712 are not on this node";
+    HistoryPruned "history-pruned" 410 no "History pruned"
+        "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge log serve` can open."
+        "the log has been pruned up to event 65540";
     StaleEtag "stale-etag" 412 no "Stale ETag"
         "The object has changed since it was read, so `If-Match` no longer matches. Fetch it again before retrying."
         "the job is at j1842@1911, not j1842@1907";

@@ -221,6 +221,26 @@ pub fn trust_level(body: &Value) -> Validated<String> {
 }
 
 request! {
+    /// Body of `POST /v1/log/pruning`, which describes an export.
+    pub struct PruneRequest {
+        /// The export's first event, which must be the first one that has not been pruned.
+        first: u64 = required(Type::Integer(1..=u64::MAX)),
+        /// The export's last event, which must be the end of an archive segment.
+        last: u64 = required(Type::Integer(1..=u64::MAX)),
+        /// The head that `forge log verify` prints for the export.
+        head: String = required(id::<Digest>("a BLAKE3 digest", HEAD_EXAMPLE)),
+    }
+}
+
+const HEAD_EXAMPLE: &str = "blake3:af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";
+
+/// Returns the first event, the last event and the head of the export.
+pub fn prune(body: &Value) -> Validated<(EventIndex, EventIndex, Digest)> {
+    let PruneRequest { first, last, head } = Request::read(body)?;
+    Ok((EventIndex(first), EventIndex(last), valid(&head)))
+}
+
+request! {
     /// Body of `POST /v1/cluster/leader/transfer`.
     pub struct TransferRequest {
         /// The node that should become leader.

@@ -1,15 +1,24 @@
 //! Converts an NDJSON export of the log into an [hledger](https://hledger.org) journal.
 
 use forge_api::event::{EventData, LogEntry};
+use forge_api::ledger::AccountBalance;
 
 /// A streaming converter. Each event that moves credits becomes one transaction.
 #[derive(Debug, Default)]
 pub struct Journal {
     /// An incomplete line, carried over to the next chunk.
     rest: Vec<u8>,
+    /// The postings of the opening balances, until the first event supplies their date.
+    opening: String,
 }
 
 impl Journal {
+    /// Starts a journal for a pruned log, whose first transaction brings these balances forward.
+    pub fn opening_with<'a>(balances: impl Iterator<Item = &'a AccountBalance>) -> Journal {
+        let opening = balances.map(|balance| posting(&balance.account, &balance.balance)).collect();
+        Journal { rest: Vec::new(), opening }
+    }
+
     /// Returns the transactions for all lines that `chunk` completes.
     pub fn convert(&mut self, chunk: &[u8]) -> Vec<u8> {
         self.rest.extend_from_slice(chunk);
@@ -18,8 +27,20 @@ impl Journal {
         let lines = std::mem::replace(&mut self.rest, next);
         let events =
             lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogEntry>(line).ok());
-        events.filter_map(|event| transaction(&event)).collect::<String>().into_bytes()
+        let mut text = String::new();
+        for event in events {
+            if !self.opening.is_empty() {
+                let date = event.at.split('T').next().unwrap_or_default();
+                text += &format!("{date} * opening balances\n{}\n", std::mem::take(&mut self.opening));
+            }
+            text.extend(transaction(&event));
+        }
+        text.into_bytes()
     }
+}
+
+fn posting(account: &str, amount: &str) -> String {
+    format!("    {account:<32}{amount:>24} credits\n")
 }
 
 /// Formats an event as a transaction, or returns `None` if it moves no credits.
@@ -35,7 +56,7 @@ fn transaction(event: &LogEntry) -> Option<String> {
         lines.push_str(&format!("    ; reference: {reference}\n"));
     }
     for entry in payload.entries() {
-        lines.push_str(&format!("    {:<32}{:>24} credits\n", entry.account, entry.amount));
+        lines.push_str(&posting(&entry.account, &entry.amount));
     }
     lines.push('\n');
     Some(lines)

@@ -1,17 +1,19 @@
 //! The committed state: written by the log, read by everything else.
 
 use forge_adapters::Registry;
-use forge_event::{Credits, Event, EventIndex, Head};
-use forge_log::{CommittedBatch, FrozenState, Machine};
+use forge_event::{Credits, Event, EventIndex, Head, RulesVersion};
+use forge_log::{CommittedBatch, FrozenState, Machine, SnapshotReader};
 use forge_projections::ledger::{Account, Entry};
-use forge_projections::{RecordedBatch, World};
+use forge_projections::{RULES_VERSION, RecordedBatch, World};
 use std::cell::Cell;
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::{broadcast, watch};
 
 /// How many batches a subscriber may lag behind before it has to resynchronise from the state.
 pub const SUBSCRIBER_BATCHES_MAX: usize = 4096;
+/// Maximum length of a string in a snapshot. Each comes from a single batch.
+const STRING_BYTES_MAX: usize = 2 * forge_event::limits::BATCH_BYTES_MAX;
 
 thread_local! {
     static READING: Cell<bool> = const { Cell::new(false) };
@@ -113,7 +115,8 @@ impl CommittedWorld {
 /// # Errors
 /// Fails if `out` does.
 pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
-    out.write_all(&postcard::to_stdvec(world).map_err(io::Error::other)?)
+    // postcard writes single bytes, which is slow through `dyn Write`.
+    postcard::to_io(world, BufWriter::new(out)).map_err(io::Error::other)?.flush()
 }
 
 /// Decodes the state from a snapshot.
@@ -121,14 +124,26 @@ pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
 /// # Errors
 /// Fails if the snapshot is malformed.
 pub fn decode(state: &mut dyn Read) -> io::Result<World> {
-    let mut bytes = Vec::new();
-    state.read_to_end(&mut bytes)?;
-    let world: World = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+    let mut scratch = vec![0; STRING_BYTES_MAX];
+    let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode the state: {error}"));
+    let (world, _): (World, _) = postcard::from_io((BufReader::new(state), &mut scratch)).map_err(malformed)?;
     world.check_open_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(world)
 }
 
+/// Reads a snapshot up to the end of its state.
+///
+/// # Errors
+/// `InvalidData` if it is corrupt, or `Unsupported` if it has a different format or rules version.
+pub fn load(snapshot: &mut dyn Read) -> io::Result<World> {
+    SnapshotReader::open(snapshot, RULES_VERSION)?.section(decode)?
+}
+
 impl Machine for CommittedWorld {
+    fn rules_version(&self) -> RulesVersion {
+        RULES_VERSION
+    }
+
     fn head(&self) -> Head {
         self.read(|world| world.head)
     }

@@ -12,6 +12,8 @@ use serde::Serialize;
 pub const LOG_INDEX: HeaderName = HeaderName::from_static("forge-log-index");
 /// The timestamp of the state shown by a point-in-time response.
 pub const LOG_TIME: HeaderName = HeaderName::from_static("forge-log-time");
+/// The last pruned event, on a list of events that is incomplete for that reason.
+pub const PRUNED_INDEX: HeaderName = HeaderName::from_static("forge-pruned-index");
 pub const AGE_MS: HeaderName = HeaderName::from_static("forge-age-ms");
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("forge-request-id");
 pub const TERM: HeaderName = HeaderName::from_static("forge-term");
@@ -95,6 +97,9 @@ pub fn history_problem(error: &ReadError) -> Problem {
         ReadError::Damaged { first, last } => Problem::new(Code::HistoryArchived, error.to_string())
             .with("first_index", first.0)
             .with("last_index", last.0),
+        ReadError::Pruned { last } => Problem::new(Code::HistoryPruned, error.to_string())
+            .with("pruned_index", last.0)
+            .with_fix(format!("start after event {last}; earlier events are in the operator's exports")),
         ReadError::Unsupported { .. } => Problem::new(Code::HistoryArchived, error.to_string()),
         ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
         ReadError::Corrupt { .. } | ReadError::Io { .. } => {

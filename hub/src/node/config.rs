@@ -59,6 +59,16 @@ pub struct NodeFile {
     pub blobs: Option<BucketConfig>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: LimitsConfig,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub testing: Option<Testing>,
+}
+
+/// Settings for tests and benchmarks.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(deny_unknown_fields)]
+pub struct Testing {
+    /// Events per archive segment. It must be the same on all nodes, from their first start.
+    pub segment_events: std::num::NonZeroU64,
 }
 
 fn is_default(limits: &LimitsConfig) -> bool {

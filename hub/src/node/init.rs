@@ -181,6 +181,7 @@ fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile
         seeds: Vec::new(),
         blobs: None,
         limits: LimitsConfig::default(),
+        testing: None,
     }
 }
 

@@ -29,6 +29,7 @@ use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
 use crate::storage::kv::{self, Kv};
 use crate::storage::past::{self, PastStates};
+use crate::storage::prune;
 use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Addresses, NodeId, NodeMoved};
@@ -185,6 +186,7 @@ impl Node {
         tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
         tasks.spawn(run_until(stop.clone(), peers.poll()));
         tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
+        tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
         tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
         let secrets = JoinSecrets {
             cluster_name: file.cluster_name.clone(),
@@ -310,6 +312,9 @@ async fn open(
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
     let mut options = Options::production(node, dir.join(LOG_DIR));
+    if let Some(testing) = file.testing {
+        options = options.with_segment_events(testing.segment_events);
+    }
     options.public_key = Some(identity.public_key());
     options.on_fsync = Some({
         let metrics = metrics.clone();

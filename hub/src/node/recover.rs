@@ -165,7 +165,7 @@ async fn make_only_member(
 
 /// Returns whether every event is readable, which cannot be assumed after a storage failure.
 async fn history_is_readable(log: &Arc<dyn Log>) -> bool {
-    let mut history = log.read(EventIndex(1));
+    let mut history = log.read(EventIndex(log.pruned().0 + 1));
     while let Some(batch) = history.next().await {
         if batch.is_err() {
             return false;

@@ -74,10 +74,13 @@ impl History {
     }
 
     /// Streams batches from the one containing the event after `after` to the end of the log, skipping segments that do
-    /// not match.
+    /// not match. Fails if that event has been pruned.
     pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader =
             HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
+        if after < reader.ranges.after {
+            return stream::iter([Err(ReadError::Pruned { last: reader.ranges.after })]).boxed();
+        }
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             let read = reader.next().await?;
@@ -87,9 +90,12 @@ impl History {
         .boxed()
     }
 
-    /// Returns the ranges of events after `after` that may match `search`.
+    /// Returns the ranges of events after `after` that may match `search` and have not been pruned.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
-        let segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
+        let mut segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
+        // Read second, so that segments cannot go missing from the list unnoticed.
+        let after = after.max(self.hub.log().pruned());
+        segments.retain(|segment| segment.last() > after);
         let tail = segments.back().map_or(after, |segment| segment.last().max(after));
         EventRanges { kv: self.kv.clone(), search, after, segments, tail: Some(tail) }
     }
@@ -175,14 +181,21 @@ impl HistoryReader {
     }
 }
 
-/// Indexes segments as they are sealed, until the log shuts down.
+/// Indexes segments as they are sealed and forgets them as they are pruned, until the log shuts down.
 pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
     let Some(kv) = &kv else { return };
     let mut count = hub.log().segment_count();
     loop {
         count.mark_unchanged();
+        let (index, pruned) = (kv.clone(), hub.log().pruned());
+        let forgotten = tokio::task::spawn_blocking(move || index.forget_segments(pruned)).await;
+        if let Err(error) = forgotten.map_err(io::Error::other).and_then(|forgotten| forgotten) {
+            warn!(%error, "failed to remove pruned segments from the index");
+        }
         for segment in hub.log().segments(EventIndex(0)) {
-            if let Err(error) = index_segment(&hub, kv, segment).await {
+            if let Err(error) = index_segment(&hub, kv, segment).await
+                && segment.last() > hub.log().pruned()
+            {
                 warn!(%error, first = %segment.first(), "failed to index segment; searches will scan it in full");
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! It is only a cache: if it is missing or unreadable, it is replaced with an empty one and rebuilt. All methods block.
 
-use forge_event::{Digest, Timestamp};
+use forge_event::{Digest, EventIndex, Timestamp};
 use forge_log::SealedSegment;
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, TableDefinition};
 use std::fs;
@@ -17,8 +17,8 @@ const PAGE_CACHE_BYTES: usize = 1 << 20;
 /// Maps a digest to the file's size, modification time and verification time (Unix milliseconds).
 const BLOBS: TableDefinition<&[u8; 32], (u64, u64, u64)> = TableDefinition::new("blobs");
 const STATE: TableDefinition<&str, u64> = TableDefinition::new("state");
-/// Pairs of a key and a segment that mentions it. A segment is identified by its first event.
-const KEYS: TableDefinition<(&str, u64), ()> = TableDefinition::new("keys");
+/// Pairs of a segment and a key that it mentions. A segment is identified by its first event.
+const KEYS: TableDefinition<(u64, &str), ()> = TableDefinition::new("keys");
 /// Maps the first event of each fully indexed segment to its digest.
 const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments");
 const SCRUB_STARTED: &str = "scrub_started";
@@ -151,10 +151,26 @@ impl Kv {
         self.change(|change| {
             let mut entries = change.open_table(KEYS).map_err(io::Error::other)?;
             for key in keys {
-                entries.insert((key.as_str(), segment.first().0), ()).map_err(io::Error::other)?;
+                entries.insert((segment.first().0, key.as_str()), ()).map_err(io::Error::other)?;
             }
             let mut segments = change.open_table(SEGMENTS).map_err(io::Error::other)?;
             segments.insert(segment.first().0, &segment.digest.0).map_err(io::Error::other).map(drop)
+        })
+    }
+
+    /// Removes the segments up to event `pruned` from the index.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn forget_segments(&self, pruned: EventIndex) -> io::Result<()> {
+        if pruned.0 == 0 {
+            return Ok(());
+        }
+        self.change(|change| {
+            let mut keys = change.open_table(KEYS).map_err(io::Error::other)?;
+            keys.retain_in(..(pruned.0 + 1, ""), |_, ()| false).map_err(io::Error::other)?;
+            let mut segments = change.open_table(SEGMENTS).map_err(io::Error::other)?;
+            segments.retain_in(..=pruned.0, |_, _| false).map_err(io::Error::other)
         })
     }
 
@@ -180,7 +196,7 @@ impl Kv {
         for group in groups {
             let mut held = false;
             for key in group {
-                held |= keys.get((key.as_str(), segment.first().0)).map_err(io::Error::other)?.is_some();
+                held |= keys.get((segment.first().0, key.as_str())).map_err(io::Error::other)?.is_some();
             }
             if !held {
                 return Ok(false);
@@ -235,5 +251,10 @@ mod tests {
         assert!(holds(&two, &[&["job j2"]]), "not indexed");
         assert!(holds(&segment(1, b"of another log"), &[&["job j2"]]));
         assert_eq!((kv.is_indexed(&one).expect("disk I/O"), kv.segment_count().expect("disk I/O")), (true, 1));
+
+        kv.index(&two, ["job j2".to_string()].into_iter()).expect("disk I/O");
+        kv.forget_segments(one.last()).expect("disk I/O");
+        let keys = kv.0.begin_read().expect("disk I/O").open_table(KEYS).expect("disk I/O").len().expect("disk I/O");
+        assert_eq!((keys, kv.segment_count().expect("disk I/O")), (1, 1), "only the second segment should remain");
     }
 }

@@ -4,3 +4,4 @@ pub mod blobs;
 pub mod history;
 pub mod kv;
 pub mod past;
+pub mod prune;

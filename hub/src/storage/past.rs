@@ -8,10 +8,11 @@ use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
 use forge_event::*;
+use forge_log::files::FileReader;
 use forge_log::{ReadBatch, ReadError};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
@@ -30,8 +31,10 @@ const CHECKPOINTS_MAX: usize = 256;
 /// Estimated memory that a cached state does not share with the one before it, apart from its accumulators. Measured
 /// with 8,192 events of small jobs between them.
 const STATE_BYTES: u64 = 8 << 20;
-/// A snapshot is loaded from disk only if it saves replaying more than this many events. Loading one evicts the
-/// checkpoints, so a lower threshold would make random queries load a snapshot every time.
+/// Estimated memory of a state that was loaded from disk, per byte of its snapshot.
+const LOADED_BYTES_PER_BYTE: u64 = 10;
+/// A snapshot is loaded from disk only if it saves replaying more than this many events. It shares no memory with the
+/// cached states, so a lower threshold would make random queries fill the cache with snapshots.
 const SNAPSHOT_EVENTS: u64 = if cfg!(test) { 8 } else { 524_288 };
 /// Number of recent results to cache. Users and dashboard pages tend to query the same point repeatedly.
 const RECENT_MAX: usize = 4;
@@ -98,13 +101,21 @@ pub struct PastStates {
 struct Cached {
     world: Arc<World>,
     bytes: u64,
+    origin: Origin,
+}
+
+/// The snapshot that a state was replayed from, whose memory all such states share. All zeros if there is none.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Origin {
+    events: u64,
+    bytes: u64,
 }
 
 impl Cached {
-    fn new(world: Arc<World>) -> Cached {
+    fn new(world: Arc<World>, origin: Origin) -> Cached {
         // A single result makes an accumulator differ from its copy, so assume that none is shared.
         let accumulators: u64 = world.aggregation.accumulators().sizes().map(|(_, bytes)| bytes).sum();
-        Cached { world, bytes: STATE_BYTES + accumulators }
+        Cached { world, bytes: STATE_BYTES + accumulators, origin }
     }
 }
 
@@ -137,31 +148,35 @@ impl Cache {
     }
 
     /// Returns the latest cached state at or before `moment`.
-    fn nearest(&self, moment: Moment) -> Option<Arc<World>> {
-        let all = self.states().map(|cached| &cached.world);
-        all.filter(|world| moment.is_at_or_after(world)).max_by_key(|world| world.head.events).cloned()
+    fn nearest(&self, moment: Moment) -> Option<Cached> {
+        let earlier = self.states().filter(|cached| moment.is_at_or_after(&cached.world));
+        earlier.max_by_key(|cached| cached.world.head.events).cloned()
     }
 
-    fn add_recent(&mut self, moment: Moment, world: Arc<World>) {
+    /// Returns the estimated memory of all states.
+    fn bytes(&self) -> u64 {
+        let origins: BTreeSet<Origin> = self.states().map(|cached| cached.origin).collect();
+        self.states().map(|cached| cached.bytes).chain(origins.iter().map(|origin| origin.bytes)).sum()
+    }
+
+    fn add_recent(&mut self, moment: Moment, world: Arc<World>, origin: Origin) {
         if self.recent.len() >= RECENT_MAX {
             self.recent.pop_front();
         }
-        self.recent.push_back((moment, Cached::new(world)));
+        self.recent.push_back((moment, Cached::new(world, origin)));
         self.shrink(None);
     }
 
-    fn add_checkpoint(&mut self, world: World) {
+    fn add_checkpoint(&mut self, world: World, origin: Origin) {
         let events = world.head.events;
-        self.checkpoints.insert(events, Cached::new(Arc::new(world)));
+        self.checkpoints.insert(events, Cached::new(Arc::new(world), origin));
         self.shrink(Some(events));
     }
 
     /// Evicts states until the cache is within its limits. A `new` checkpoint stays even if it exceeds them by itself,
     /// or a replay that is stopped could never get any further.
     fn shrink(&mut self, new: Option<u64>) {
-        while self.checkpoints.len() > CHECKPOINTS_MAX
-            || self.states().map(|cached| cached.bytes).sum::<u64>() > self.bytes_max
-        {
+        while self.checkpoints.len() > CHECKPOINTS_MAX || self.bytes() > self.bytes_max {
             // Evict the checkpoint whose neighbours are closest together.
             let keys: Vec<u64> = self.checkpoints.keys().copied().collect();
             let inner = keys.windows(3).filter(|near| Some(near[1]) != new).min_by_key(|near| near[2] - near[0]);
@@ -196,6 +211,10 @@ impl PastStates {
         if let Some(latest) = self.latest_state(moment) {
             return latest;
         }
+        let last = self.hub.log().pruned();
+        if matches!(moment, Moment::Event(index) if index < last) {
+            return Err(ReadError::Pruned { last }.into());
+        }
         if let Some(world) = self.cache().find(moment) {
             return Ok(world);
         }
@@ -224,8 +243,15 @@ impl PastStates {
         let moment = Moment::Event(EventIndex(world.head.events));
         let mut cache = self.cache();
         if cache.find(moment).is_none() {
-            cache.add_recent(moment, world);
+            cache.add_recent(moment, world, Origin::default());
         }
+    }
+
+    /// Drops the states before event `pruned`, from which nothing can be replayed any more.
+    pub fn forget_before(&self, pruned: EventIndex) {
+        let mut cache = self.cache();
+        cache.checkpoints.retain(|events, _| *events >= pruned.0);
+        cache.recent.retain(|(_, cached)| cached.world.head.events >= pruned.0);
     }
 
     /// Returns the current state, or `None` if `moment` is earlier.
@@ -249,20 +275,37 @@ pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
 /// Replays the log up to `moment`, or until `stop` is cancelled.
 async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> Result<Arc<World>, PastError> {
     let hub = &past.hub;
+    let pruned = hub.log().pruned();
     let start = {
         let mut cache = past.cache();
         // A concurrent query may have produced the same state.
         if let Some(world) = cache.find(moment) {
             return Ok(world);
         }
-        cache.nearest(moment)
+        cache.nearest(moment).filter(|cached| cached.world.head.events >= pruned.0)
     };
-    let near = start.as_ref().map_or(0, |world| world.head.events);
-    let mut world = match load_snapshot(past, moment, near).await {
-        Some(saved) => saved,
-        None => start.as_deref().cloned().unwrap_or_default(),
+    let needs_snapshot = start.is_none() && pruned.0 > 0;
+    let near = start.as_ref().map_or(0, |cached| cached.world.head.events);
+    let after = EventIndex(if needs_snapshot { 0 } else { near + SNAPSHOT_EVENTS });
+    let upto = match moment {
+        Moment::Event(index) => index,
+        Moment::Time(time) => event_before(hub, time).await.max(pruned),
     };
-    drop(start);
+    // The snapshot at the pruned point is the last resort.
+    let saved =
+        load_snapshot(hub, after, upto).or_else(|| load_snapshot(hub, after, needs_snapshot.then_some(pruned)?));
+    let (mut world, origin) = match (saved, start) {
+        (Some((world, origin)), _) => {
+            past.cache().add_checkpoint(world.clone(), origin);
+            (world, origin)
+        }
+        (None, Some(cached)) => (Arc::unwrap_or_clone(cached.world), cached.origin),
+        (None, None) if needs_snapshot => return Err(ReadError::Damaged { first: EventIndex(1), last: pruned }.into()),
+        (None, None) => Default::default(),
+    };
+    if !moment.is_at_or_after(&world) {
+        return Err(ReadError::Pruned { last: pruned }.into());
+    }
     let mut batches = hub.log().read(EventIndex(world.head.events + 1));
     while let Some(read) = batches.next().await {
         if stop.is_cancelled() {
@@ -281,31 +324,23 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
             .map_err(|error| forge_log::ReadError::Unsupported { reason: error.to_string() })?;
         if world.head.events / CHECKPOINT_EVENTS > part {
             let copy = world.clone();
-            past.cache().add_checkpoint(copy);
+            past.cache().add_checkpoint(copy, origin);
         }
     }
     let world = Arc::new(world);
-    past.cache().add_recent(moment, world.clone());
+    past.cache().add_recent(moment, world.clone(), origin);
     Ok(world)
 }
 
-/// Loads the latest snapshot before `moment`, if that is much faster than replaying from event `near`.
-async fn load_snapshot(past: &PastStates, moment: Moment, near: u64) -> Option<World> {
-    let hub = &past.hub;
-    let upto = match moment {
-        Moment::Event(index) => index,
-        Moment::Time(time) => event_before(hub, time).await,
+/// Loads the latest snapshot whose last event is after `after` and at most `upto`.
+fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(World, Origin)> {
+    let load = |mut file: FileReader| {
+        let (bytes, world) = (file.length()? * LOADED_BYTES_PER_BYTE, committed::load(&mut file)?);
+        let origin = Origin { events: world.head.events, bytes };
+        Ok((world, origin))
     };
-    let saved = hub.log().state_between(EventIndex(near + SNAPSHOT_EVENTS), upto);
-    let saved = saved.inspect_err(|error| warn!(%error, "failed to read snapshot; replaying from an earlier state"));
-    let world = committed::decode(&mut saved.ok()??.as_slice()).ok()?;
-    let copy = world.clone();
-    // A state loaded from disk shares no memory with the cached ones, so drop them.
-    let empty = Cache::new(past.budget.memory().past_bytes());
-    let others = std::mem::replace(&mut *past.cache(), empty);
-    drop(others);
-    past.cache().add_checkpoint(copy);
-    Some(world)
+    let loaded = hub.log().snapshot_between(after, upto).and_then(|file| file.map(load).transpose());
+    loaded.inspect_err(|error| warn!(%error, "failed to read snapshot; replaying from an earlier state")).ok()?
 }
 
 /// Returns the first event of the last archived segment that starts at or before `time`.
@@ -348,7 +383,7 @@ mod tests {
     #[test]
     fn checkpoints_stay_spread_across_the_log() {
         let mut cache = Cache::new(u64::MAX);
-        (1..=1000).for_each(|n| cache.add_checkpoint(world(n * 100)));
+        (1..=1000).for_each(|n| cache.add_checkpoint(world(n * 100), Origin::default()));
         assert_eq!(cache.checkpoints.len(), CHECKPOINTS_MAX);
         let ends: Vec<u64> = cache.checkpoints.keys().copied().collect();
         let widest = ends.windows(2).map(|pair| pair[1] - pair[0]).max();
@@ -359,19 +394,30 @@ mod tests {
     fn cache_stays_within_its_memory_and_keeps_the_newest_checkpoint() {
         for (bytes_max, states) in [(10 * STATE_BYTES, 10), (STATE_BYTES / 2, 1)] {
             let mut cache = Cache::new(bytes_max);
-            (1..=3).for_each(|n| cache.add_recent(Moment::Event(EventIndex(n)), Arc::new(world(n))));
-            (1..=100).chain([50]).for_each(|n| cache.add_checkpoint(world(n * 100)));
+            (1..=3).for_each(|n| cache.add_recent(Moment::Event(EventIndex(n)), Arc::new(world(n)), Origin::default()));
+            (1..=100).chain([50]).for_each(|n| cache.add_checkpoint(world(n * 100), Origin::default()));
             assert_eq!(cache.states().count(), states);
             assert!(cache.checkpoints.contains_key(&5000), "{:?}", cache.checkpoints.keys());
         }
     }
 
     #[test]
+    fn loaded_snapshot_evicts_other_states_only_if_memory_is_short() {
+        let mut cache = Cache::new(10 * STATE_BYTES);
+        (1..=4).for_each(|n| cache.add_checkpoint(world(n), Origin::default()));
+        let origin = Origin { events: 100, bytes: 4 * STATE_BYTES };
+        (100..=101).for_each(|n| cache.add_checkpoint(world(n), origin));
+        assert_eq!((cache.states().count(), cache.bytes()), (6, 10 * STATE_BYTES));
+        cache.add_checkpoint(world(102), origin);
+        assert_eq!(cache.states().count(), 6);
+    }
+
+    #[test]
     fn replay_starts_from_the_nearest_earlier_state() {
         let mut cache = Cache::new(u64::MAX);
-        [100, 200, 300].into_iter().for_each(|events| cache.add_checkpoint(world(events)));
-        cache.add_recent(Moment::Event(EventIndex(240)), Arc::new(world(250)));
-        let nearest = |moment| cache.nearest(moment).map(|world| world.head.events);
+        [100, 200, 300].into_iter().for_each(|events| cache.add_checkpoint(world(events), Origin::default()));
+        cache.add_recent(Moment::Event(EventIndex(240)), Arc::new(world(250)), Origin::default());
+        let nearest = |moment| cache.nearest(moment).map(|cached| cached.world.head.events);
         assert_eq!(nearest(Moment::Event(EventIndex(299))), Some(250));
         assert_eq!(nearest(Moment::Event(EventIndex(200))), Some(200));
         assert_eq!(nearest(Moment::Time(Timestamp(2_600))), Some(250));

@@ -1,4 +1,4 @@
-//! The archive file format, shared by segments and exports.
+//! The archive file format of exports.
 //!
 //! ```text
 //! header    frame, version 3: [`Header`]
@@ -91,9 +91,7 @@ pub struct ArchivedBatch<'a> {
 /// Iterates over the batches of an in-memory archive file, verifying checksums, the hash chain and the trailer.
 pub struct Reader<'a> {
     bytes: &'a [u8],
-    offset: usize,
-    head: Head,
-    first: Head,
+    cursor: Cursor,
     pub header: Header,
     done: bool,
 }
@@ -102,6 +100,45 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// If the header is invalid or the format version is unsupported.
     pub fn new(bytes: &'a [u8]) -> Result<Self, ArchiveError> {
+        let (cursor, header) = Cursor::open(bytes)?;
+        Ok(Reader { bytes, cursor, header, done: false })
+    }
+
+    /// The chain head after the most recently read batch.
+    pub fn head(&self) -> Head {
+        self.cursor.head
+    }
+
+    /// Number of bytes consumed so far. After an error, this is the start of the invalid frame.
+    pub fn offset(&self) -> usize {
+        self.cursor.offset
+    }
+
+    /// Returns the next batch, or `None` after a valid trailer or the first error.
+    #[allow(clippy::should_implement_trait, reason = "callers read `offset` and `head` between batches")]
+    pub fn next(&mut self) -> Option<Result<ArchivedBatch<'a>, ArchiveError>> {
+        if self.done {
+            return None;
+        }
+        let step = self.cursor.step(&self.bytes[self.cursor.offset..]);
+        self.done = !matches!(step, Ok(Some(_)));
+        step.transpose()
+    }
+}
+
+/// A position in an archive file. The caller supplies the bytes, so the file need not fit in memory.
+pub struct Cursor {
+    offset: usize,
+    head: Head,
+    first: Head,
+}
+
+impl Cursor {
+    /// Reads the header from the start of a file.
+    ///
+    /// # Errors
+    /// If the header is invalid or the format version is unsupported.
+    pub fn open(bytes: &[u8]) -> Result<(Cursor, Header), ArchiveError> {
         let (version, payload, rest) = codec::unframe(bytes, HEADER_BYTES_MAX).map_err(|e| match e {
             DecodeError::TooLong => ArchiveError::Header,
             other => ArchiveError::Frame(other),
@@ -111,33 +148,20 @@ impl<'a> Reader<'a> {
         }
         UnsupportedFormat::check(version, HEADER_VERSION).map_err(ArchiveError::Format)?;
         let Ok((header, [])) = postcard::take_from_bytes::<Header>(payload) else { return Err(ArchiveError::Header) };
-        let offset = bytes.len() - rest.len();
-        Ok(Reader { bytes, offset, head: header.before, first: header.before, header, done: false })
+        Ok((Cursor { offset: bytes.len() - rest.len(), head: header.before, first: header.before }, header))
     }
 
-    /// The chain head after the most recently read batch.
-    pub fn head(&self) -> Head {
-        self.head
-    }
-
-    /// Number of bytes consumed so far. After an error, this is the start of the invalid frame.
+    /// Number of bytes consumed so far.
     pub fn offset(&self) -> usize {
         self.offset
     }
 
-    /// Returns the next batch, or `None` after a valid trailer or the first error.
-    #[allow(clippy::should_implement_trait, reason = "callers read `offset` and `head` between batches")]
-    pub fn next(&mut self) -> Option<Result<ArchivedBatch<'a>, ArchiveError>> {
-        if self.done {
-            return None;
-        }
-        let step = self.step();
-        self.done = !matches!(step, Ok(Some(_)));
-        step.transpose()
-    }
-
-    fn step(&mut self) -> Result<Option<ArchivedBatch<'a>>, ArchiveError> {
-        let bytes = &self.bytes[self.offset..];
+    /// Returns the next batch, or `None` after a valid trailer. `bytes` starts at [`Cursor::offset`], and is either the
+    /// rest of the file or longer than the largest frame.
+    ///
+    /// # Errors
+    /// If the frame is invalid or does not extend the hash chain.
+    pub fn step<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<ArchivedBatch<'a>>, ArchiveError> {
         let (version, payload, rest) = codec::unframe(bytes, BATCH_BYTES_MAX).map_err(ArchiveError::Frame)?;
         if version == TRAILER_VERSION {
             return self.trailer(payload, rest).map(|()| None);

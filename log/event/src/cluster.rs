@@ -69,6 +69,18 @@ pub struct SegmentArchived {
     pub digest: Digest,
 }
 
+/// Every node deletes its archive up to `last`, which is the end of a segment.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct LogPruned {
+    /// The events that the operator has exported, starting with the first one that was not pruned before.
+    pub first: EventIndex,
+    pub last: EventIndex,
+    /// The log time of event `last`.
+    pub at: Timestamp,
+    /// The digest of the chain head after event `last`.
+    pub head: Digest,
+}
+
 named! {
     /// A separately hashed part of the replicated state.
     pub enum Part {

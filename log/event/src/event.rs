@@ -79,6 +79,7 @@ events! {
     NodeRemoved Fact(ClusterAdmin) "node.removed",
     NodeLost Fact "node.lost",
     SegmentArchived Fact "segment.archived",
+    LogPruned Fact(ClusterAdmin) "log.pruned",
     StateRooted Decision "state.rooted",
 
     ProjectCreated Fact(ClusterAdmin) "project.created",

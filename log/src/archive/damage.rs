@@ -1,7 +1,8 @@
 //! Quarantines damaged segments, and restores damaged or missing ones from the Raft log or a peer.
 
+use super::format::{SegmentWriter, read_back};
 use super::read::{NextBatch, RaftLogBatches};
-use super::segment::{SegmentFile, SegmentWriter, read_back, segment_name};
+use super::segment::{SegmentFile, segment_name};
 use super::{Archive, HeldSegments, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadError, SealedSegment};
@@ -36,6 +37,10 @@ impl Archive {
         }
         let (first, last) = (file.sealed.first(), file.sealed.last());
         let mut held = self.held();
+        // The file may have been removed while it was being read.
+        if !file.is_base() && last <= held.pruned() {
+            return ReadError::Pruned { last: held.pruned() };
+        }
         let is_partial = held.partial.as_ref().is_some_and(|partial| partial.name == file.name);
         let is_held = held.segments.iter().any(|held| held.name == file.name && held.sealed == file.sealed);
         // Only the first reader to detect the damage reports it.
@@ -74,7 +79,9 @@ impl Archive {
     pub(super) fn replace_damaged(&self, intact: SegmentFile) {
         let mut held = self.held();
         let first = intact.sealed.first();
-        let Some(at) = held.segments.iter().position(|segment| segment.sealed.first() == first) else { return };
+        // The segment may have been pruned in the meantime.
+        let is_replaced = |segment: &SegmentFile| segment.sealed.first() == first && !segment.is_base();
+        let Some(at) = held.segments.iter().position(is_replaced) else { return };
         held.damaged.remove(&first);
         let (name, sealed) = (intact.name.clone(), intact.sealed);
         let lost = std::mem::replace(&mut held.segments[at], intact);
@@ -97,7 +104,7 @@ impl Archive {
             let held = self.held();
             let start = |at: usize| at.checked_sub(1).map_or(0, |before| held.segments[before].sealed.raft_index + 1);
             let starts = held.segments.iter().enumerate().map(|(at, segment)| (segment.clone(), start(at)));
-            starts.filter(|(segment, _)| held.damaged.contains(&segment.sealed.first())).collect()
+            starts.filter(|(segment, _)| !segment.is_base() && held.damaged.contains(&segment.sealed.first())).collect()
         };
         for (segment, from) in lost.into_iter().filter(|(_, from)| self.store.holds_from(*from)) {
             if let Some(intact) = self.rewrite_segment(&segment, from, applied)? {

@@ -3,6 +3,8 @@
 //! A segment is an immutable file of consecutive batches. Batches after the last segment are in the Raft log.
 
 mod damage;
+mod format;
+mod prune;
 mod pull;
 mod read;
 mod seal;
@@ -21,7 +23,7 @@ use segment::SegmentFile;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// The last archived batch.
 pub(crate) struct ArchiveEnd {
@@ -44,17 +46,26 @@ pub struct Archive {
     segment_events: u64,
     held: Mutex<HeldSegments>,
     count: watch::Sender<u64>,
+    /// Has one permit, so that only one base is written at a time.
+    pruning: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct HeldSegments {
-    /// Contiguous from the first event, including damaged and missing files.
+    /// Contiguous from the first event, including damaged and missing files. After pruning, the first is the base.
     segments: Vec<SegmentFile>,
     /// The first event of each damaged or missing segment.
     damaged: BTreeSet<EventIndex>,
     /// A prefix of the next segment: the batches up to an installed snapshot, which were never in this node's Raft
     /// log. Deleted once the full segment exists.
     partial: Option<SegmentFile>,
+}
+
+impl HeldSegments {
+    /// The number of segments, apart from the base.
+    fn count(&self) -> u64 {
+        self.segments.len() as u64 - u64::from(self.base().is_some())
+    }
 }
 
 /// The background task that seals new segments, fetches missing ones from peers and repairs damaged ones.
@@ -83,7 +94,8 @@ impl Archive {
             files,
             store,
             segment_events: progress.segment_events,
-            count: watch::Sender::new(held.segments.len() as u64),
+            count: watch::Sender::new(held.count()),
+            pruning: Arc::new(Semaphore::new(1)),
             held: Mutex::new(held),
         };
         Ok(archive)
@@ -117,7 +129,7 @@ impl Archive {
     }
 
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
-        self.held().intact_segments().map(|s| s.sealed).filter(|s| s.last() > after).collect()
+        self.held().intact_segments().filter(|s| !s.is_base()).map(|s| s.sealed).filter(|s| s.last() > after).collect()
     }
 
     pub(crate) fn count(&self) -> watch::Receiver<u64> {
@@ -130,7 +142,7 @@ impl Archive {
         let first = held.segments.last().map_or(1, |s| s.sealed.last().0 + 1);
         assert_eq!(segment.sealed.first().0, first, "segments must be contiguous");
         held.segments.push(segment);
-        let count = held.segments.len() as u64;
+        let count = held.count();
         drop(held);
         self.count.send_replace(count);
     }

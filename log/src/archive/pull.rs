@@ -1,13 +1,15 @@
 //! Fetches missing segments from peers, and serves segments to them.
 
+use super::format::{SegmentWriter, read_back, verify};
 use super::read::History;
-use super::segment::{SegmentFile, SegmentWriter, partial_name, segment_name, verify};
+use super::segment::{SegmentFile, base_name, partial_name, segment_name};
 use super::{Archive, ArchiveTask};
 use crate::apply::AppliedPosition;
 use crate::encoding::to_bytes;
 use crate::log::{ReadBatch, SealedSegment};
 use crate::rpc::client::within;
 use crate::rpc::wire::{decode_message, invalid_data, recv_message, send_message};
+use crate::snapshot::SnapshotFile;
 use bytes::Bytes;
 use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, Head, NodeId};
@@ -34,7 +36,7 @@ const LIST_MAX: usize = 1024;
 enum PullRequest {
     /// Lists the segments that end after this event.
     List { after: u64 },
-    /// Fetches the segment that starts with this event.
+    /// Fetches the segment or base that starts with this event.
     Segment { first: u64 },
     /// Fetches the accepted batches after `after`, up to Raft entry `upto`.
     Batches { after: Head, upto: u64 },
@@ -42,12 +44,19 @@ enum PullRequest {
 
 #[derive(Serialize, Deserialize)]
 enum PullResponse<'a> {
-    List(Vec<SealedSegment>),
+    List(Listing),
     /// A chunk of a segment, or the frame of one batch.
     Part(#[serde(borrow)] &'a [u8]),
     /// Follows the last part.
     End,
     Rejected(String),
+}
+
+/// The intact files of a peer that end after a given event.
+#[derive(Serialize, Deserialize)]
+struct Listing {
+    base: Option<SealedSegment>,
+    segments: Vec<SealedSegment>,
 }
 
 impl ArchiveTask {
@@ -86,12 +95,34 @@ impl ArchiveTask {
             let fits = |metadata: &SealedSegment| {
                 metadata.before == lost.sealed.before && metadata.head.events <= lost.sealed.head.events
             };
-            if let Some(metadata) = listing.into_iter().find(fits) {
+            if let Some(base) = listing.base {
+                self.pull_base(&mut link, base).await?;
+            } else if let Some(metadata) = listing.segments.into_iter().find(fits).filter(|_| !lost.is_base()) {
                 let intact = fetch(&mut link, archive, metadata).await?;
                 intact.write_sidecar(&archive.files)?;
                 archive.replace_damaged(intact);
             }
         }
+    }
+
+    /// Fetches a peer's base, which replaces everything up to its end.
+    async fn pull_base(&self, link: &mut Link, sealed: SealedSegment) -> io::Result<()> {
+        let archive = &self.archive;
+        let _permit = archive.begin_pruning()?;
+        if sealed.last() < archive.pruned() || archive.base().is_some_and(|(_, last)| last == sealed.last()) {
+            return Err(io::Error::other("the peer has not pruned further than this node"));
+        }
+        if sealed.head.events > self.progress.applied.borrow().head.events {
+            return Err(io::Error::other("the peer has pruned events that this node has not applied yet"));
+        }
+        let base = SegmentFile { name: base_name(sealed.last()), sealed };
+        download(link, archive, &base).await?;
+        read_back(&archive.files, &base).map_err(io::Error::other)?;
+        let header = SnapshotFile { files: archive.files.clone(), name: base.name.clone() }.verify()?;
+        if header.head != sealed.head || sealed.before != Head::default() {
+            return Err(invalid_data("the peer's base does not match its metadata"));
+        }
+        archive.set_base(base)
     }
 
     /// Fetches history from each peer in turn until the gap is closed.
@@ -120,10 +151,12 @@ impl ArchiveTask {
         loop {
             let end = archive.sealed_end();
             let listing = list(&mut link, end.head.events).await?;
-            if listing.is_empty() {
-                break;
+            match listing.base {
+                Some(base) => self.pull_base(&mut link, base).await?,
+                None if listing.segments.is_empty() => break,
+                None => {}
             }
-            for metadata in listing {
+            for metadata in listing.segments {
                 if metadata.before != archive.sealed_end().head {
                     return Err(invalid_data("the peer's segments do not extend the local archive"));
                 }
@@ -199,7 +232,7 @@ impl ArchiveTask {
     }
 }
 
-async fn list(link: &mut Link, after: u64) -> io::Result<Vec<SealedSegment>> {
+async fn list(link: &mut Link, after: u64) -> io::Result<Listing> {
     let (sender, receiver) = link.halves();
     within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::List { after }))).await?;
     let message = receive(receiver).await?;
@@ -212,11 +245,18 @@ async fn list(link: &mut Link, after: u64) -> io::Result<Vec<SealedSegment>> {
 
 /// Fetches and verifies a segment. The caller writes its sidecar.
 async fn fetch(link: &mut Link, archive: &Archive, metadata: SealedSegment) -> io::Result<SegmentFile> {
+    let segment = SegmentFile { name: segment_name(metadata.first()), sealed: metadata };
+    download(link, archive, &segment).await?;
+    verify(&archive.files, &segment).map_err(io::Error::other)?;
+    Ok(segment)
+}
+
+async fn download(link: &mut Link, archive: &Archive, segment: &SegmentFile) -> io::Result<()> {
     let (sender, receiver) = link.halves();
+    let metadata = segment.sealed;
     within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::Segment { first: metadata.first().0 })))
         .await?;
-    let name = segment_name(metadata.first());
-    let mut file = archive.files.create(&name)?;
+    let mut file = archive.files.create(&segment.name)?;
     let mut received = 0;
     loop {
         let message = receive(receiver).await?;
@@ -233,10 +273,7 @@ async fn fetch(link: &mut Link, archive: &Archive, metadata: SealedSegment) -> i
             PullResponse::List(_) => return Err(invalid_data("unexpected list of segments")),
         }
     }
-    file.finish()?;
-    let segment = SegmentFile { name, sealed: metadata };
-    verify(&archive.files, &segment).map_err(io::Error::other)?;
-    Ok(segment)
+    file.finish()
 }
 
 async fn receive(receiver: &mut dyn FrameReceiver) -> io::Result<Bytes> {
@@ -260,12 +297,13 @@ impl Archive {
         while let Some(message) = recv_message(receiver).await? {
             match decode_message(&message, "an archive request")? {
                 PullRequest::List { after } => {
-                    let held: Vec<SealedSegment> = {
+                    let listing = {
                         let held = self.held();
-                        let behind = held.intact_segments().filter(|s| s.sealed.last().0 > after);
-                        behind.take(LIST_MAX).map(|file| file.sealed).collect()
+                        let mut behind = held.intact_segments().filter(|s| s.sealed.last().0 > after).peekable();
+                        let base = behind.next_if(|first| first.is_base()).map(|base| base.sealed);
+                        Listing { base, segments: behind.take(LIST_MAX).map(|file| file.sealed).collect() }
                     };
-                    respond(sender, &PullResponse::List(held)).await?;
+                    respond(sender, &PullResponse::List(listing)).await?;
                 }
                 PullRequest::Segment { first } => self.send_segment(sender, first).await?,
                 PullRequest::Batches { after, upto } => {

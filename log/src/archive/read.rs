@@ -1,6 +1,6 @@
 //! Reads history across the archive and the Raft log.
 
-use super::segment::SegmentReader;
+use super::format::SegmentReader;
 use super::{Archive, corrupt, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadBatch, ReadError};
@@ -97,13 +97,19 @@ impl History {
             held.segments.iter().chain(&held.partial).find(|f| f.sealed.first().0 <= next && next <= f.sealed.last().0);
         if let Some(file) = file.cloned() {
             let (first, last) = (file.sealed.first(), file.sealed.last());
+            if file.is_base() {
+                return Err(ReadError::Pruned { last });
+            }
             if held.damaged.contains(&first) {
                 return Err(ReadError::Damaged { first, last });
             }
             drop(held);
             let reader = SegmentReader::open(self.archive.files.clone(), &file);
             return match reader {
-                Ok(reader) => Ok(Source::File(Box::new(reader))),
+                Ok(mut reader) => {
+                    reader.from = EventIndex(next);
+                    Ok(Source::File(Box::new(reader)))
+                }
                 Err(error) => Err(self.archive.quarantine_damaged(&file, error)),
             };
         }

@@ -1,7 +1,8 @@
 //! The archive task's main loop, which seals a segment whenever enough batches have been applied.
 
+use super::format::SegmentWriter;
 use super::read::History;
-use super::segment::{SegmentWriter, segment_name};
+use super::segment::segment_name;
 use super::{Archive, ArchiveTask, corrupt, io_error};
 use crate::apply::AppliedPosition;
 use crate::files::is_disk_full;

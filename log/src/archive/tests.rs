@@ -1,8 +1,9 @@
 //! Tests that segments detect corruption, truncation and missing files.
 
-use super::segment::{SegmentFile, SegmentReader, SegmentWriter, list, segment_name};
+use super::format::{SegmentReader, SegmentWriter};
+use super::segment::{SegmentFile, base_name, list, segment_name};
 use crate::files::{Files, RealFiles};
-use crate::log::{ReadBatch, ReadError};
+use crate::log::{ReadBatch, ReadError, SealedSegment};
 use forge_event::codec::{decode_with_spans, encode_batch};
 use forge_event::{Digest, EventBatch, EventIndex, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
 use rand::rngs::StdRng;
@@ -117,6 +118,40 @@ fn missing_segment_is_reported_and_missing_sidecar_is_rebuilt() {
         files.remove(file).expect("remove");
     }
     assert_eq!(spans(&list(&files).expect("list")), [(1, 40)], "consecutive gaps should be merged");
+}
+
+#[test]
+fn segment_is_compressed_and_earlier_blocks_are_skipped() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
+    let written = batches(1_500);
+    let name = segment_name(EventIndex(1));
+    let mut writer = SegmentWriter::create(&files, name, Digest::default(), Head::default()).expect("create");
+    written.iter().for_each(|batch| writer.push(batch).expect("write"));
+    let segment = writer.finish(&files, 1).expect("verify");
+    let raw: u64 = written.iter().map(|batch| batch.frame.len() as u64).sum();
+    assert!(segment.sealed.bytes < raw * 3 / 4, "{raw} bytes became {}", segment.sealed.bytes);
+
+    let mut reader = SegmentReader::open(files, &segment).expect("open");
+    reader.from = segment.sealed.last();
+    let tail: Vec<_> = std::iter::from_fn(|| reader.next().expect("read")).map(|batch| batch.head).collect();
+    assert!(tail.len() < written.len() / 2 && tail.last() == Some(&segment.sealed.head), "{} batches", tail.len());
+}
+
+#[test]
+fn interrupted_pruning_is_completed_at_startup() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
+    let segments = three(&files);
+    let sealed = SealedSegment { before: Head::default(), bytes: 0, ..segments[1].sealed };
+    let base = SegmentFile { name: base_name(sealed.last()), sealed };
+    files.create(&base.name).and_then(|file| file.finish()).expect("write the base");
+    assert_eq!(list(&files).expect("list").pruned(), EventIndex(0), "a base without a sidecar does not count");
+
+    base.write_sidecar(&files).expect("write the sidecar");
+    let held = list(&files).expect("list");
+    assert_eq!((held.pruned(), held.count(), held.damaged.len()), (EventIndex(40), 1, 0));
+    assert_eq!(files.list("archive").expect("list").len(), 4, "the base, the third segment and their sidecars");
 }
 
 #[test]

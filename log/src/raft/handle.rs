@@ -2,17 +2,20 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
+use crate::files::FileReader;
 use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
 };
+use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
 use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
+use bytes::Bytes;
 use forge_event::codec::{BATCH_VERSION, FRAME_HEADER_BYTES, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{EventIndex, NodeId, Term};
+use forge_event::{EventIndex, Head, NodeId, Term};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
@@ -100,8 +103,37 @@ impl Log for RaftLog {
         Box::pin(within(SNAPSHOT_DEADLINE, NotReady::Deadline, async move { log.take_snapshot().await }))
     }
 
-    fn state_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<Vec<u8>>> {
-        snapshot::state_between(&self.core.archive.files, after, upto)
+    fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<FileReader>> {
+        let archive = &self.core.archive;
+        let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
+        // A snapshot that precedes the base is useless, because the events after it are gone.
+        let after = after.max(archive.pruned());
+        let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
+        Ok(newer.or(base).map(|file| file.bytes()))
+    }
+
+    fn export_snapshot(&self) -> io::Result<(Head, BoxStream<'static, io::Result<Bytes>>)> {
+        let file = snapshot::newest(&self.core.archive.files)?;
+        let file = file.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "this node has no snapshot"))?;
+        let (head, machine) = (file.open()?.head(), self.core.machine.clone());
+        Ok((head, self.core.executor.stream("forge-snapshot-export", move |out| file.export(&*machine, out))))
+    }
+
+    fn prune(&self, head: Head, state: FrozenState) -> BoxFuture<'static, io::Result<()>> {
+        let log = self.core.clone();
+        Box::pin(async move {
+            let last = log.archive.segment_ending_at(head)?;
+            if log.status().snapshot < Some(last.raft_index) {
+                // Until there is a later snapshot, neither the earlier ones nor the Raft entries can be removed.
+                within(SNAPSHOT_DEADLINE, NotReady::Deadline, log.take_snapshot()).await.map_err(io::Error::other)?;
+            }
+            let (archive, rules_version) = (log.archive.clone(), log.machine.rules_version());
+            log.executor.offload("forge-prune", move || archive.prune(last, rules_version, state)).await
+        })
+    }
+
+    fn pruned(&self) -> EventIndex {
+        self.core.archive.pruned()
     }
 
     fn purge(&self, archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>> {

@@ -66,6 +66,7 @@ struct Core {
     role: watch::Sender<Role>,
     progress: AppliedProgress,
     machine: Arc<dyn Machine>,
+    executor: Executor,
     fault: watch::Sender<Option<Fault>>,
     stopped: watch::Sender<bool>,
     tasks: Mutex<JoinSet<()>>,
@@ -104,7 +105,12 @@ impl RaftLog {
             fault.clone(),
         );
         let config = Arc::new(config(&timing)?);
-        let network = Network { transport: transport.clone(), ends: store.ends() };
+        let network = Network {
+            transport: transport.clone(),
+            ends: store.ends(),
+            machine: machine.clone(),
+            executor: executor.clone(),
+        };
         let raft = Raft::new(node.0, config, network, store.clone(), applier)
             .await
             .map_err(|error| OpenError::Raft { reason: error.to_string() })?;
@@ -145,6 +151,7 @@ impl RaftLog {
             role,
             progress,
             machine,
+            executor,
             fault,
             stopped,
             tasks: Mutex::new(tasks),

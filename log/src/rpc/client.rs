@@ -1,10 +1,13 @@
 //! The client side of Raft RPCs. Heartbeats, appends, votes and snapshots each use their own link.
 
+use super::transfer;
 use super::wire::{
-    AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, SnapshotOffer, SnapshotPart,
-    TransferRejection, decode_message, encode_append, invalid_data, recv_message, send_message,
+    AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, TransferRejection, decode_message,
+    encode_append, invalid_data, recv_message, send_message,
 };
-use crate::encoding::{EncodedVote, to_bytes};
+use crate::encoding::to_bytes;
+use crate::machine::Machine;
+use crate::options::Executor;
 use crate::snapshot::SnapshotFile;
 use crate::store::LogEnds;
 use crate::types::{Types, Vote};
@@ -36,14 +39,14 @@ const IN_FLIGHT_MAX: usize = 64;
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
 /// Multiplier for openraft's append timeout, to allow for the follower's fsync.
 const APPEND_TIMEOUT_FACTOR: u32 = 8;
-/// Bytes of snapshot data per message.
-const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Creates one client per peer and purpose.
 pub struct Network {
     pub transport: Arc<dyn Transport>,
     /// The end of this node's log.
     pub ends: watch::Receiver<LogEnds>,
+    pub machine: Arc<dyn Machine>,
+    pub executor: Executor,
 }
 
 /// Sends one kind of message to one peer.
@@ -52,6 +55,8 @@ pub struct PeerClient {
     to: NodeId,
     /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
+    /// Exports the projection. `None` unless this client sends snapshots.
+    exporter: Option<(Arc<dyn Machine>, Executor)>,
     /// The link from the previous exchange, kept for reuse.
     kept: Option<Link>,
     number: u64,
@@ -69,13 +74,14 @@ impl RaftNetworkFactory<Types> for Network {
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient::new(self.transport.clone(), NodeId(target))
+        let exporter = Some((self.machine.clone(), self.executor.clone()));
+        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), NodeId(target)) }
     }
 }
 
 impl PeerClient {
     pub fn new(transport: Arc<dyn Transport>, to: NodeId) -> Self {
-        PeerClient { transport, to, ends: None, kept: None, number: 0 }
+        PeerClient { transport, to, ends: None, exporter: None, kept: None, number: 0 }
     }
 
     /// Sends a numbered request and waits for its response. The link is reused unless the exchange fails.
@@ -133,26 +139,11 @@ impl PeerClient {
         response.into_result()
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> io::Result<Vote> {
-        let mut link = self.transport.open(self.to, LinkKind::Snapshot).await?;
-        let (sender, receiver) = link.halves();
-        let bytes = snapshot.files.length(&snapshot.name)?;
-        send_message(sender, &to_bytes(&SnapshotOffer { vote: EncodedVote::from(&vote), bytes })).await?;
-        let mut hasher = blake3::Hasher::new();
-        let mut at = 0;
-        while at < bytes {
-            let chunk = snapshot.files.read_at(&snapshot.name, at, CHUNK_BYTES)?;
-            if chunk.is_empty() {
-                return Err(invalid_data("snapshot file was truncated during the transfer"));
-            }
-            at += chunk.len() as u64;
-            hasher.update(&chunk);
-            send_message(sender, &to_bytes(&SnapshotPart::Chunk(&chunk))).await?;
-        }
-        send_message(sender, &to_bytes(&SnapshotPart::End(*hasher.finalize().as_bytes()))).await?;
-        let message = recv_message(receiver).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let response: Result<EncodedVote, String> = decode_message(&message, "a snapshot response")?;
-        response.map(Vote::from).map_err(io::Error::other)
+    async fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile, deadline: Duration) -> io::Result<Vote> {
+        let (machine, executor) = self.exporter.clone().expect("Raft sends snapshots through a snapshot client");
+        let link = within(deadline, self.transport.open(self.to, LinkKind::Snapshot)).await?;
+        let chunks = executor.stream("forge-snapshot-send", move |out| snapshot.export(&*machine, out));
+        transfer::send(link, vote, chunks, deadline).await
     }
 }
 
@@ -218,7 +209,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let send = within(option.hard_ttl(), self.send_snapshot(vote, snapshot.snapshot));
+        let send = self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl());
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

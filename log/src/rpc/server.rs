@@ -1,9 +1,10 @@
 //! The server side of Raft RPCs, with one task per incoming link.
 
 use super::client::within;
+use super::transfer;
 use super::wire::{
-    AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, SnapshotOffer, SnapshotPart,
-    TransferRejection, decode_append, decode_message, invalid_data, recv_message, send_message,
+    AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, TransferRejection, decode_append,
+    decode_message, invalid_data, recv_message, send_message,
 };
 use crate::apply::{AppliedPosition, Applier, as_snapshot};
 use crate::archive::Archive;
@@ -30,8 +31,6 @@ use tokio::time::timeout;
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a follower with a full disk stalls an append before it closes the link.
 const SPACE_WAIT: Duration = Duration::from_secs(2);
-/// Maximum size of an incoming snapshot.
-const SNAPSHOT_BYTES_MAX: u64 = 1 << 36;
 
 /// Serves a node's incoming links.
 #[derive(Clone)]
@@ -165,39 +164,13 @@ impl Server {
 
     async fn snapshot(&self, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
-        let message = within(MESSAGE_DEADLINE, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let offer: SnapshotOffer = decode_message(&message, "a snapshot offer")?;
-        if offer.bytes > SNAPSHOT_BYTES_MAX {
-            return Err(invalid_data("snapshot exceeds 64 GiB"));
-        }
+
         // Outside the snapshot directory, so that a restart never loads a snapshot that Raft did not install.
         let name = format!("received/{:06}.part", self.receiving.fetch_add(1, Ordering::Relaxed));
-        let mut file = self.files.create(&name)?;
-        let mut hasher = blake3::Hasher::new();
-        let mut received = 0;
-        loop {
-            let message =
-                within(MESSAGE_DEADLINE, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            match decode_message(&message, "a snapshot chunk")? {
-                SnapshotPart::Chunk(chunk) => {
-                    received += chunk.len() as u64;
-                    if received > offer.bytes {
-                        return Err(invalid_data("snapshot exceeds its advertised size"));
-                    }
-                    hasher.update(chunk);
-                    file.write(chunk)?;
-                }
-                SnapshotPart::End(digest) => {
-                    if received != offer.bytes || hasher.finalize().as_bytes() != &digest {
-                        return Err(invalid_data("snapshot size or checksum mismatch"));
-                    }
-                    break;
-                }
-            }
-        }
-        file.finish()?;
-        let installed = self.install(offer.vote.into(), &name).await;
-        self.files.remove(&name)?;
+        let vote = transfer::receive(receiver, &self.files, &name, &self.executor, &self.space).await?;
+        let installed = self.install(vote, &name).await;
+        let files = self.files.clone();
+        self.executor.offload("forge-snapshot-remove", move || files.remove(&name)).await?;
         let response: Result<EncodedVote, String> = installed.map(|vote| (&vote).into()).map_err(|e| e.to_string());
         within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&response))).await
     }
@@ -206,7 +179,15 @@ impl Server {
     async fn install(&self, vote: Vote, received: &str) -> io::Result<Vote> {
         let file = SnapshotFile { files: self.files.clone(), name: received.to_owned() };
         let read = file.clone();
-        let (head, _) = self.executor.offload("forge-snapshot-check", move || read.read()).await?;
+        let verify = move || {
+            let mut reader = read.open()?;
+            let head = reader.header.clone();
+            // The state, then the projection.
+            reader.section(|_| ())?;
+            reader.section(|_| ())?;
+            reader.finish().map(|()| head)
+        };
+        let head = self.executor.offload("forge-snapshot-check", verify).await?;
         let response = self.raft.install_full_snapshot(vote, as_snapshot(file, head)).await.map_err(other)?;
         Ok(response.vote)
     }

@@ -201,15 +201,13 @@ impl AppendResponse {
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotOffer {
     pub vote: EncodedVote,
-    pub bytes: u64,
 }
 
 /// The messages that follow a [`SnapshotOffer`].
 #[derive(Serialize, Deserialize)]
 pub enum SnapshotPart<'a> {
     Chunk(#[serde(borrow)] &'a [u8]),
-    /// BLAKE3 of all chunks.
-    End([u8; 32]),
+    End,
 }
 
 /// Builds the error for a protocol violation.

@@ -2,6 +2,7 @@
 
 #[path = "../support/machine.rs"]
 mod machine;
+mod pruning;
 mod rig;
 
 use forge_event::{EventIndex, Head, NodeId};

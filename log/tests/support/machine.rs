@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Counts events, and optionally runs a callback after each fold.
 #[derive(Default)]
-pub struct Tally(Mutex<Counted>, OnceLock<Folded>);
+pub struct Tally(Mutex<Counted>, OnceLock<Folded>, Mutex<Vec<u8>>);
 
 /// Called with the new head immediately after batches are applied.
 pub type Folded = Box<dyn Fn(Head) + Send + Sync>;
@@ -29,6 +29,11 @@ impl Tally {
         assert!(self.1.set(folded).is_ok(), "a callback is already set");
     }
 
+    /// Opaque bytes that stand in for the projection.
+    pub fn projection(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.2.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Counted> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -37,6 +42,10 @@ impl Tally {
 impl Machine for Tally {
     fn head(&self) -> Head {
         self.lock().head
+    }
+
+    fn rules_version(&self) -> RulesVersion {
+        RulesVersion(1)
     }
 
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
@@ -78,12 +87,15 @@ impl Machine for Tally {
         Ok(())
     }
 
-    fn export_projection(&self, _out: &mut dyn Write) -> io::Result<()> {
-        Ok(())
+    fn export_projection(&self, out: &mut dyn Write) -> io::Result<()> {
+        let projection = self.projection().clone();
+        out.write_all(&projection)
     }
 
-    fn import_projection(&self, _dump: &mut dyn Read) -> io::Result<()> {
-        Ok(())
+    fn import_projection(&self, dump: &mut dyn Read) -> io::Result<()> {
+        let mut projection = self.projection();
+        projection.clear();
+        dump.read_to_end(&mut projection).map(drop)
     }
 }
 

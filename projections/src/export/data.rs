@@ -113,6 +113,7 @@ event_data! { |e, cx|
     NodeRemoved "node.removed" { node: String }
     NodeLost "node.lost" { node: String, term: Term }
     SegmentArchived "segment.archived" { node: String, first: EventIndex, last: EventIndex, digest: Digest }
+    LogPruned "log.pruned" { first: EventIndex, last: EventIndex, at: String, head: Digest }
     StateRooted "state.rooted" {
         upto: EventIndex,
         roots: BTreeMap<Part, Digest> = Part::ALL.into_iter().zip(e.roots.iter().copied()).collect(),

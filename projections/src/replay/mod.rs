@@ -7,4 +7,4 @@ mod report;
 mod verifier;
 
 pub use report::{Fault, FaultCode, Report};
-pub use verifier::{Options, SignatureCheck, verify};
+pub use verifier::{Options, SOURCE_BYTES_MIN, SignatureCheck, Source, Verifier, verify};

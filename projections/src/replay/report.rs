@@ -28,6 +28,10 @@ named! {
         ResultDiffers = "result-differs",
         /// A signature is invalid.
         BadSignature = "bad-signature",
+        /// The log does not contain the head that the auditor expects.
+        HeadMissing = "head-missing",
+        /// A file's snapshot is not the state that the files before it lead to.
+        SnapshotDiffers = "snapshot-differs",
         /// The accounts do not sum to zero.
         Ledger = "ledger",
     }
@@ -41,7 +45,7 @@ pub struct Fault {
     pub index: EventIndex,
     /// The number of the batch, starting at 1.
     pub batch: u64,
-    /// The byte offset of the batch in the file.
+    /// The byte offset of the batch in the file, not counting a snapshot at its start.
     pub offset: usize,
     /// The last event that is known to be valid.
     pub last_good_index: EventIndex,
@@ -52,6 +56,12 @@ pub struct Fault {
 pub struct Report {
     /// The final state. After a fault only its head is meaningful, and marks the end of the valid batches.
     pub world: World,
+    /// The head before the first batch. Unless it is the empty head, the state at that point came from a snapshot.
+    pub start: Head,
+    /// The log time of the first batch.
+    pub first_at: Option<Timestamp>,
+    /// The last event that the expected head covers, once that head has been found.
+    pub expected_head_at: Option<EventIndex>,
     /// The number of decisions that were derived again and matched.
     pub rederived: u64,
     /// The number of results that were validated again.
@@ -85,6 +95,11 @@ impl Report {
         }
         fields!(o, self.world.head, events batches)
             .field("head", self.world.head.digest)
+            .field("cluster", self.world.genesis.hex())
+            .field("first_index", self.start.events + 1)
+            .field("first_at", self.first_at.map(|at| at.to_string()))
+            .field("last_at", self.world.at.to_string())
+            .field("expected_head_index", self.expected_head_at)
             // A decision that differs is a fault.
             .object("decisions", [("rederived", self.rederived), ("differ", 0)])
             .field("ledger_sum", signed(self.ledger_sum()))

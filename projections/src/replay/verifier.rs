@@ -3,9 +3,11 @@
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
 use crate::rules::check_compatible;
+use crate::world::World;
 use alloc::string::{String, ToString};
-use forge_event::archive::{ArchiveError, ArchivedBatch, Header, Reader};
+use forge_event::archive::{ArchiveError, ArchivedBatch, Cursor, Header};
 use forge_event::codec::DecodeError;
+use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::*;
 
 /// Verifies an Ed25519 signature, given the public key, the message and the signature.
@@ -21,26 +23,34 @@ pub struct Options<'a> {
     pub signature_check: Option<SignatureCheck<'a>>,
 }
 
-/// Replays an in-memory archive that starts at the beginning of its log.
-pub fn verify(bytes: &[u8], adapters: &dyn Adapters, options: Options<'_>) -> Report {
-    let (mut verifier, mut offset) = (Verifier { adapters, options, report: Report::default() }, 0);
-    let stop = verifier.archive(bytes, &mut offset).err();
-    let mut report = verifier.report;
-    let Head { events, batches, .. } = report.world.head;
-    report.fault = stop.map(|(code, index, detail)| Fault {
-        code,
-        index: index.unwrap_or(EventIndex(events + 1)),
-        batch: batches + 1,
-        offset,
-        last_good_index: EventIndex(events),
-        detail,
-    });
-    report
+/// More than the largest frame.
+pub const SOURCE_BYTES_MIN: usize = 2 * BATCH_BYTES_MAX;
+
+/// An archive file that is read from start to end.
+pub trait Source {
+    /// Returns the bytes from `offset`: at least [`SOURCE_BYTES_MIN`], or all that remain. `offset` never decreases, and
+    /// never passes the end of what was returned before.
+    fn bytes_from(&mut self, offset: usize) -> &[u8];
 }
 
-struct Verifier<'a> {
+impl Source for &[u8] {
+    fn bytes_from(&mut self, offset: usize) -> &[u8] {
+        &self[offset..]
+    }
+}
+
+/// Replays an in-memory archive that starts at the beginning of its log.
+pub fn verify(mut bytes: &[u8], adapters: &dyn Adapters, options: Options<'_>) -> Report {
+    let mut verifier = Verifier::new(adapters, options, None);
+    verifier.file(None, &mut bytes);
+    verifier.finish()
+}
+
+/// Replays consecutive archive files, holding only the state and one batch in memory.
+pub struct Verifier<'a> {
     adapters: &'a dyn Adapters,
     options: Options<'a>,
+    expected_head: Option<Digest>,
     report: Report,
 }
 
@@ -65,23 +75,80 @@ fn unreadable(error: ArchiveError) -> BatchFault {
     (code, None, error.to_string())
 }
 
-impl Verifier<'_> {
-    /// Keeps `offset` at the start of the current batch.
-    fn archive(&mut self, bytes: &[u8], offset: &mut usize) -> Result<(), BatchFault> {
-        let mut reader = Reader::new(bytes).map_err(unreadable)?;
-        let Header { before, cluster, .. } = reader.header;
-        if before != Head::default() {
-            return Err((
-                FaultCode::Chain,
-                None,
-                alloc::format!("the file starts after event {} instead of at the beginning of the log", before.events),
-            ));
+impl<'a> Verifier<'a> {
+    /// With `expected_head`, the log is valid only if the hash chain has that digest after one of its batches.
+    pub fn new(adapters: &'a dyn Adapters, options: Options<'a>, expected_head: Option<Digest>) -> Self {
+        Verifier { adapters, options, expected_head, report: Report::default() }
+    }
+
+    /// Replays the next file, and returns whether another could follow: there is no fault, and `until` is still ahead.
+    ///
+    /// `snapshot` is the state that the file claims to start from. That of the first file is taken on trust until a
+    /// `state.rooted` event confirms it, and that of a later file must equal the replayed state.
+    pub fn file(&mut self, snapshot: Option<World>, source: &mut dyn Source) -> bool {
+        let mut offset = 0;
+        let replayed = snapshot.map_or(Ok(()), |snapshot| self.start_from(snapshot));
+        if let Err(fault) = replayed.and_then(|()| self.archive(source, &mut offset)) {
+            self.fail(fault, offset);
         }
-        let until = self.options.until.unwrap_or(EventIndex(u64::MAX));
-        while self.report.world.head.events < until.0 {
-            *offset = reader.offset();
-            match reader.next() {
-                Some(step) => self.batch(&step.map_err(unreadable)?)?,
+        self.report.is_ok() && !self.is_at_end()
+    }
+
+    pub fn finish(mut self) -> Report {
+        let is_missing = self.report.is_ok() && self.report.expected_head_at.is_none();
+        if let Some(expected) = self.expected_head.filter(|_| is_missing) {
+            let detail = alloc::format!(
+                "no batch has the expected head {expected}: the log is incomplete, was rewritten or is another cluster's"
+            );
+            self.fail((FaultCode::HeadMissing, None, detail), 0);
+        }
+        self.report
+    }
+
+    fn fail(&mut self, (code, index, detail): BatchFault, offset: usize) {
+        let Head { events, batches, .. } = self.report.world.head;
+        let (index, batch) = (index.unwrap_or(EventIndex(events.saturating_add(1))), batches.saturating_add(1));
+        self.report.fault = Some(Fault { code, index, batch, offset, last_good_index: EventIndex(events), detail });
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.options.until.is_some_and(|until| self.report.world.head.events >= until.0)
+    }
+
+    fn start_from(&mut self, snapshot: World) -> Result<(), BatchFault> {
+        let world = &self.report.world;
+        if world.head == Head::default() {
+            (self.report.start, self.report.world) = (snapshot.head, snapshot);
+        } else if snapshot.head == world.head && snapshot.state_digest() != world.state_digest() {
+            let detail = "the file's snapshot differs from the replayed state";
+            return Err((FaultCode::SnapshotDiffers, None, detail.into()));
+        }
+        Ok(())
+    }
+
+    /// Keeps `offset` at the start of the current batch.
+    fn archive(&mut self, source: &mut dyn Source, offset: &mut usize) -> Result<(), BatchFault> {
+        let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
+        if before != self.report.world.head {
+            let detail = match (before.events, self.report.world.head.events) {
+                (found, 0) => {
+                    alloc::format!("the file starts after event {found} instead of at the beginning of the log")
+                }
+                (found, end) if found == end => "the file continues a different log".into(),
+                (found, end) => alloc::format!("the file starts after event {found} instead of after event {end}"),
+            };
+            return Err((FaultCode::Chain, None, detail));
+        }
+        while !self.is_at_end() {
+            *offset = cursor.offset();
+            match cursor.step(source.bytes_from(*offset)).map_err(unreadable)? {
+                Some(step) => {
+                    self.batch(&step)?;
+                    self.report.first_at.get_or_insert(step.batch.at);
+                    if self.expected_head == Some(step.head.digest) {
+                        self.report.expected_head_at = Some(EventIndex(step.head.events));
+                    }
+                }
                 None if cluster == self.report.world.genesis => break,
                 None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
             }

@@ -18,6 +18,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::NodeMoved(_)
         | Event::NodeRemoved(_)
         | Event::NodeLost(_)
+        | Event::LogPruned(_)
         | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) | Event::KeyRevoked(_) => {

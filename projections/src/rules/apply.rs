@@ -12,6 +12,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now.index);
         }
+        Event::LogPruned(_) => world.cluster.apply(event, now.index),
         Event::LeaderStarted(_) => {
             world.cluster.apply(event, now.index);
             jobs::apply::fail_crashing_effects(world);

@@ -7,6 +7,7 @@ use crate::ids;
 use crate::journal::Journal;
 use crate::output::{self, Column, Format, column, field};
 use clap::Subcommand;
+use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
 use std::path::PathBuf;
 
@@ -100,8 +101,14 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
         }
         Verb::Journal { file } => {
+            let pruned = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.pruned_index;
             let mut journal = Journal::default();
-            log::export(session, &file, (None, None), "ndjson", |chunk| journal.convert(chunk)).await?;
+            if pruned > 0 {
+                let balances = format!("/v1/ledger/accounts?all=true&at={pruned}");
+                let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;
+                journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
+            }
+            log::export(session, &file, (Some(pruned + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::TrialBalance => {
             let request = Request::get("/v1/ledger/trial-balance");

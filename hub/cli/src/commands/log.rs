@@ -1,6 +1,6 @@
 //! `forge log …`, except the offline commands in `offline.rs`.
 
-use super::{CommandResult, Session};
+use super::{CommandResult, Session, prune};
 use crate::body::Body;
 use crate::client::{Request, path};
 use crate::fail::Failure;
@@ -13,6 +13,7 @@ use clap::{Subcommand, ValueEnum};
 use forge_api::diff::{Change, Diff};
 use forge_api::event::{CloudEvent, LogEntry};
 use forge_api::page::LIMIT_MAX;
+use forge_event::Digest;
 use futures::StreamExt;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -79,7 +80,7 @@ pub enum Verb {
         /// Destination path, or `-` for stdout
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// First event index
+        /// First event index (default: the first that has not been pruned, with a snapshot to verify from)
         #[arg(long)]
         from: Option<u64>,
         /// Last event index, rounded down to the end of a batch
@@ -89,12 +90,22 @@ pub enum Verb {
         #[arg(long, value_enum, default_value = "forge")]
         format: ExportFormat,
     },
+    /// Export the oldest part of the log, then delete it from every node
+    #[command(after_help = "Examples:
+  forge log prune --older-than 90d --dry-run
+  forge log prune --older-than 90d --export /mnt/audit/forge --yes")]
+    Prune(prune::Args),
     /// Verify an export offline: hashes, decisions, signatures and balances
-    #[command(after_help = "Examples:\n  forge log verify all.forge -o json")]
+    #[command(after_help = "Examples:
+  forge log verify all.forge -o json
+  forge log verify /mnt/audit/forge/*.forge rest.forge --head blake3:41c7…")]
     Verify {
-        /// Path to an export from `forge log export`
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        /// Exports from `forge log export` or `forge log prune`, each continuing the previous one
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+        /// Fail unless the log contains this head: a batch hash from `forge log show`, or an earlier verification
+        #[arg(long, value_name = "DIGEST", value_parser = head)]
+        head: Option<Digest>,
     },
     /// Serve an export as a read-only hub, with the dashboard and the REST API
     #[command(
@@ -118,6 +129,10 @@ pub enum Verb {
         #[arg(long, value_name = "INDEX")]
         until: Option<u64>,
     },
+}
+
+fn head(text: &str) -> Result<Digest, &'static str> {
+    text.parse().map_err(|_| "expected `blake3:` followed by 64 hex digits")
 }
 
 const ENTRY: &[Column<LogEntry>] = &[
@@ -189,6 +204,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
             Ok(0)
         }
+        Verb::Prune(args) => prune::run(session, args).await,
         Verb::Verify { .. } | Verb::Replay { .. } | Verb::Serve { .. } => unreachable!("handled without a client"),
     }
 }

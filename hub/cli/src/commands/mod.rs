@@ -6,6 +6,7 @@ mod change;
 pub mod cluster;
 pub mod context;
 mod explain;
+mod export_file;
 mod input_files;
 pub mod job;
 mod job_filters;
@@ -20,6 +21,7 @@ mod plan;
 mod plot;
 pub mod project;
 pub mod provider;
+mod prune;
 mod serve;
 mod submit;
 mod trace;
@@ -72,9 +74,9 @@ pub fn run(cli: Cli) -> CommandResult {
         Command::Dev(args) => local::run_dev(&global, args),
         Command::Demo(options) => local::run_demo(&options),
         Command::Hub(verb) => local::run_hub(&global, verb),
-        Command::Log(log::Verb::Verify { file }) => offline::run(global.output, &file, None, false),
+        Command::Log(log::Verb::Verify { files, head }) => offline::run(global.output, &files, head, None, false),
         Command::Log(log::Verb::Replay { file, until }) => {
-            offline::run(global.output, &file, until.map(EventIndex), true)
+            offline::run(global.output, &[file], None, until.map(EventIndex), true)
         }
         Command::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
         Command::Agent(verb) => local::run_agent(&global, verb),

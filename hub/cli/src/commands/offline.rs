@@ -1,16 +1,16 @@
 //! `forge log verify` and `forge log replay`, which work on an export and need no hub.
 
 use super::CommandResult;
-use crate::fail::{Failure, OTHER, VERIFICATION};
+use super::export_file::{ExportFile, failure};
+use crate::fail::{Failure, VERIFICATION};
 use crate::output::{self, Format, join};
 use forge_adapters::Registry;
 use forge_api::readable::counted;
-use forge_event::EventIndex;
-use forge_event::archive::{ArchiveError, Reader};
-use forge_projections::replay::{Options, Report, verify};
+use forge_event::{Digest, EventIndex};
+use forge_projections::replay::{FaultCode, Options, Report, Verifier};
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The state that `forge log replay` reports in addition to the verification result.
 #[derive(Default, Deserialize)]
@@ -38,14 +38,26 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
     let head = &report.world.head;
     let checked =
         [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
-    vec![
+    let start = &report.start;
+    let events = format!("{} in {} batches", head.events - start.events, head.batches - start.batches);
+    let snapshot = (start.events > 0).then(|| format!(", replayed from the snapshot at event {}", start.events));
+    let mut lines = vec![
         ("log", "✓ valid".into()),
-        ("events", format!("{} in {} batches", head.events, head.batches)),
+        ("cluster", report.world.genesis.hex()),
+        ("time span", format!("{} to {}", report.first_at.unwrap_or(report.world.at), report.world.at)),
+        ("events", events + &snapshot.unwrap_or_default()),
         ("decisions", format!("{} re-derived, all match", report.rederived)),
         ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
         ("trial balance", forge_api::text::signed_credits(report.ledger_sum())),
         ("head", head.digest.to_string()),
-    ]
+    ];
+    lines.extend(report.expected_head_at.map(|at| match head.events - at.0 {
+        0 => ("expected head", "✓ matches".into()),
+        later => {
+            ("expected head", format!("✓ matches at event {at}, and does not cover {}", counted(later, "later event")))
+        }
+    }));
+    lines
 }
 
 /// Verifies an export: its encoding, hashes, decisions, signatures and balances.
@@ -53,22 +65,52 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
+    check_all(&[file.to_owned()], None, until)
+}
+
+/// Like [`check`], for consecutive exports that must contain `head`.
+fn check_all(files: &[PathBuf], head: Option<Digest>, until: Option<EventIndex>) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
-    let bytes = read(file)?;
-    if let Err(ArchiveError::Format(error)) = Reader::new(&bytes) {
-        return Err(Failure::new(OTHER, "unsupported-format", format!("{}: {error}", file.display())));
+    let mut verifier = Verifier::new(&Registry, options, head);
+    for file in files {
+        let (mut export, snapshot) = ExportFile::open(file)?;
+        let continues = verifier.file(snapshot, &mut export);
+        export.close()?;
+        if !continues {
+            let mut report = verifier.finish();
+            if let Some(fault) = report.fault.as_mut().filter(|_| files.len() > 1) {
+                fault.detail = format!("{}: {}", file.display(), fault.detail);
+            }
+            return Ok(report);
+        }
     }
-    Ok(verify(&bytes, &Registry, options))
+    let mut report = verifier.finish();
+    let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
+    if let Some(fault) = report.fault.as_mut().filter(|fault| starts_at_head && fault.code == FaultCode::HeadMissing) {
+        fault.detail = "the expected head is that of the snapshot, which it cannot vouch for; list the export that \
+            ends there first, or expect a later head"
+            .into();
+    }
+    Ok(report)
 }
 
 pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file)
-        .map_err(|e| Failure::new(OTHER, "unreadable", format!("failed to read {}: {e}", file.display())))
+    std::fs::read(file).map_err(|error| failure(file, &error))
 }
 
 /// Verifies an export and prints the report. With `replay`, also prints the final state.
-pub fn run(format: Format, file: &Path, until: Option<EventIndex>, replay: bool) -> CommandResult {
-    let report = check(file, until)?;
+pub fn run(
+    format: Format,
+    files: &[PathBuf],
+    head: Option<Digest>,
+    until: Option<EventIndex>,
+    replay: bool,
+) -> CommandResult {
+    let report = check_all(files, head, until)?;
+    if let Some(until) = until.filter(|until| until.0 < report.start.events) {
+        let start = report.start.events;
+        return Err(Failure::usage(format!("--until {until} precedes the export, which starts after event {start}")));
+    }
     if format.is_json() {
         output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
     } else {

@@ -122,6 +122,7 @@ fn details(data: EventData) -> Option<String> {
         NodeRemoved { node, .. } => format!("Node {node} removed from the cluster"),
         NodeLost { node, .. } => format!("Node {node} stopped responding"),
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
+        LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
         ProjectCreated { name, .. } => format!("Project “{name}” created"),
         ProjectChanged { name, weight } => {

@@ -7,7 +7,7 @@ use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use forge_api::cluster::Cluster;
+use forge_api::cluster::{Cluster, Pruning};
 use forge_api::event::CloudEvent;
 use forge_api::page;
 use forge_api::readable::grouped;
@@ -31,7 +31,7 @@ const CATEGORIES: [(&str, &str); 9] = [
     ),
     ("Agents", "agent.*"),
     ("Credits", "credit.*,credits.*"),
-    ("Cluster", "node.*,leader.started,prices.changed"),
+    ("Cluster", "node.*,leader.started,log.pruned,prices.changed"),
 ];
 const COLUMNS: [(&str, &str); 5] =
     [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Subject", ""), ("Description", "")];
@@ -60,9 +60,15 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         true => session.api.get_if_allowed("/v1/cluster").await?,
         false => None,
     };
+    let pruning: Option<Pruning> = match cluster {
+        Some(_) => session.api.get_if_allowed("/v1/log/pruning").await?,
+        None => None,
+    };
+    let pruned = pruning.map(|pruning| pruning.pruned_index).filter(|index| *index > 0);
     let archived = cluster.iter().flat_map(|cluster| &cluster.members).map(|member| member.archived_index).max();
     let stats = Properties::new()
         .add("Events", grouped(session.index))
+        .add_if_some("Pruned", pruned.map(grouped))
         .add_if_some("Archived and verified", archived.filter(|index| *index > 0).map(grouped));
     let details = html! {
         span {

@@ -23,7 +23,7 @@ pub struct Attempts {
     requeued: BTreeMap<ShardIndex, Timestamp>,
     /// Oldest first, each with its start time.
     attempts: BTreeMap<ShardIndex, Vec<(Timestamp, Attempt)>>,
-    /// False if the oldest attempts were omitted.
+    /// False if the oldest attempts were omitted or have been pruned.
     pub complete: bool,
 }
 
@@ -40,7 +40,7 @@ impl Attempts {
         upto: EventIndex,
     ) -> Result<Attempts, ApiError> {
         let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
-        let from = first_event(rest, job, end);
+        let from = first_event(rest, job, end).max(rest.hub.log().pruned().0 + 1);
         let mut attempts = Attempts {
             job,
             shards,

@@ -19,7 +19,7 @@ const EVENTS_MAX: u64 = 200_000;
 
 /// Returns a job's running estimate after 1, 2, 4, … results.
 ///
-/// The series is empty for job kinds that have no running estimate.
+/// The series is empty for job kinds that have no running estimate, and once the job's first events have been pruned.
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -53,6 +53,9 @@ struct Folded {
 async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) -> Result<Vec<Estimate>, ApiError> {
     let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
     let (Some(adapter), [stage]) = (adapter, &known.stages[..]) else { return Ok(Vec::new()) };
+    if job.0 <= rest.hub.log().pruned().0 {
+        return Ok(Vec::new());
+    }
     let new = |known_withdrawn| Folded {
         accumulator: adapter.new_accumulator(&known.submitted.spec, &stage.plan_body),
         shard_count: 0,

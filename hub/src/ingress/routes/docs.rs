@@ -17,8 +17,14 @@ use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
 
 /// Reads that do not accept `at`, because they are not derived from the state at one log index.
-const WITHOUT_AT: [&str; 5] =
-    ["/v1/activity", "/v1/cluster", "/v1/blobs/{digest}", "/v1/blobs/{digest}/blocks", "/v1/log/export"];
+const WITHOUT_AT: [&str; 6] = [
+    "/v1/log/pruning",
+    "/v1/activity",
+    "/v1/cluster",
+    "/v1/blobs/{digest}",
+    "/v1/blobs/{digest}/blocks",
+    "/v1/log/export",
+];
 
 /// Completes the description that utoipa derives from the handlers with everything that applies to many operations:
 /// common parameters, error responses, constraints on values, and the schemas of each job kind.

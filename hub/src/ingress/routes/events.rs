@@ -2,7 +2,7 @@
 
 use super::stream::{self, EventFilter, EventStream};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use crate::ingress::view::View;
 use axum::body::Body;
 use axum::extract::Path;
@@ -14,6 +14,7 @@ use forge_api::event::{CloudEvent, type_fits};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::*;
+use forge_log::ReadError;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
     let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
-    let after = after(&request)?.unwrap_or(start).max(start);
+    let (after, pruned) = first_after(&request, after(&request)?, start)?;
     let as_of_index = view.index();
     let (data, last) = match paging.descending {
         false => {
@@ -117,17 +118,26 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
             stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
         }
     };
+    let pruned = pruned.filter(|_| filter.job.is_some());
+    if let Some(last) = pruned.filter(|_| data.is_empty() && !paging.descending && paging.after.is_none()) {
+        // An empty list would claim that the job had no such events.
+        return Err(history_problem(&ReadError::Pruned { last }).into());
+    }
+    let mark = |mut response: Response| {
+        response.headers_mut().extend(pruned.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
+        view.mark(response::with_log_index(response, as_of_index))
+    };
     let source = stream::source(&request.rest);
     let data = data.iter().map(|event| event.cloud_event(&source));
     if accept.contains("application/x-ndjson") {
         let lines: String = data.map(|event| event + "\n").collect();
         let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
-        return Ok(view.mark(response::with_log_index(response, as_of_index)));
+        return Ok(mark(response));
     }
     let next_page_token = last.map(|last| paging.token(last.0));
     let data = data.map(|event| serde_json::from_str::<Value>(&event).expect("an event is rendered as JSON")).collect();
     let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), as_of_index)))
+    Ok(mark(response::json(StatusCode::OK, &page)))
 }
 
 fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {
@@ -135,15 +145,31 @@ fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_te
     let resumed = request.headers.get("last-event-id").and_then(|v| v.to_str().ok());
     let resumed = resumed.map(str::parse::<u64>).transpose();
     let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "expected a log index"))?.map(EventIndex);
-    let after = match resumed {
-        Some(index) => index.max(start),
-        None => after(request)?.map_or(start, |after| after.max(start)),
-    };
+    let requested = if resumed.is_some() { resumed } else { after(request)? };
+    let (after, _) = first_after(request, requested, start)?;
     let follow = EventStream::new(request, filter, after, until_terminal)?;
     let stream = Sse::new(follow.frames()).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive"));
     let mut response: Response = stream.into_response();
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
+}
+
+/// Returns the event to start after, given that nothing matches up to `start`. Unless the caller `requested` a position,
+/// pruned events are skipped, and the last of them is returned too.
+///
+/// # Errors
+/// 410 if events after the requested position have been pruned.
+fn first_after(
+    request: &ApiRequest,
+    requested: Option<EventIndex>,
+    start: EventIndex,
+) -> Result<(EventIndex, Option<EventIndex>), ApiError> {
+    let (after, last) = (requested.unwrap_or(start).max(start), request.hub().log().pruned());
+    match requested {
+        _ if after >= last => Ok((after, None)),
+        Some(_) => Err(history_problem(&ReadError::Pruned { last }).into()),
+        None => Ok((last, Some(last))),
+    }
 }
 
 fn after(request: &ApiRequest) -> Result<Option<EventIndex>, ApiError> {

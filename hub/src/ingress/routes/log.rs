@@ -7,14 +7,22 @@ use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
+use bytes::Bytes;
 use forge_api::cluster::StateDigest;
 use forge_api::event::LogEntry;
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::ReadError;
+use forge_log::files::FileReader;
 use forge_projections::World;
 use forge_projections::export::Exported;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use std::io::{self, Read};
+use std::sync::Arc;
+
+/// Bytes of a snapshot that are read at a time.
+const CHUNK_BYTES: usize = 256 * 1024;
 
 fn event_not_found(index: impl std::fmt::Display) -> Problem {
     Problem::not_found(format!("event {index}"))
@@ -28,7 +36,8 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], false)?;
     let view = request.view().await?;
     let end = view.index();
-    let from = request.parse_parameter("from", str::parse::<u64>)?.unwrap_or(1).max(1);
+    let first_kept = request.hub().log().pruned().0 + 1;
+    let from = request.parse_parameter("from", str::parse::<u64>)?.unwrap_or(first_kept).max(1);
     let to = request.parse_parameter("to", str::parse::<u64>)?.unwrap_or(u64::MAX).min(end.0);
     let (first, last) = paging.window(from, to, paging.limit as u64);
     let mut data = entries(&request, first, last).await?;
@@ -75,6 +84,8 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
 }
 
 /// Exports this node's copy of the log for offline verification and replay.
+///
+/// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state at that point.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
         ("format" = Option<String>, Query, description = "Default: `forge`, the binary archive format")),
@@ -90,8 +101,13 @@ pub async fn export(request: ApiRequest) -> ApiResult {
             other => other.map_err(|e| e.to_string()),
         })
     };
-    let from = EventIndex(index("from")?.unwrap_or(1));
+    let (log, requested) = (request.hub().log(), index("from")?);
+    let pruned = log.pruned();
+    let from = EventIndex(requested.unwrap_or(pruned.0 + 1));
     let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);
+    if from.min(to) <= pruned {
+        return Err(history_problem(&ReadError::Pruned { last: pruned }).into());
+    }
     if from > to {
         return Err(
             Problem::new(Code::NotFound, format!("no events from {from} to {to}; the log ends at {end}")).into()
@@ -103,16 +119,35 @@ pub async fn export(request: ApiRequest) -> ApiResult {
         return Err(history_problem(&ReadError::Damaged { first, last }).into());
     }
     let (kind, body) = match request.parameter("format") {
-        None | Some("forge") => (
-            "application/octet-stream",
-            Body::from_stream(request.hub().log().export(request.hub().cluster(), from, to)),
-        ),
+        None | Some("forge") => {
+            let snapshot = (requested.is_none() && pruned.0 > 0).then(|| snapshot_at(log.as_ref(), pruned)).transpose();
+            let snapshot = stream::iter(snapshot.map_err(|error| history_problem(&error))?).flat_map(chunks);
+            let batches = log.export(request.hub().cluster(), from, to).map_err(io::Error::other);
+            ("application/octet-stream", Body::from_stream(snapshot.chain(batches)))
+        }
         Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, request.key_project, from, to).await?),
         Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
     let mut response = response::with_type(StatusCode::OK, kind, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     Ok(fresh.mark(response::with_log_index(response, end)))
+}
+
+fn snapshot_at(log: &dyn forge_log::Log, pruned: EventIndex) -> Result<FileReader, ReadError> {
+    let found = log.snapshot_between(EventIndex(pruned.0 - 1), pruned);
+    let found = found.map_err(|source| ReadError::Io { what: "the snapshot".into(), source: Arc::new(source) })?;
+    found.ok_or(ReadError::Damaged { first: EventIndex(1), last: pruned })
+}
+
+fn chunks(file: FileReader) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    stream::try_unfold(file, |mut file| async move {
+        let read = tokio::task::spawn_blocking(move || {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let length = file.read(&mut chunk)?;
+            io::Result::Ok((length > 0).then(|| (Bytes::from(chunk).slice(..length), file)))
+        });
+        read.await.map_err(io::Error::other)?
+    })
 }
 
 /// Returns the digest of this node's state. All nodes have the same digest at the same index.

@@ -23,6 +23,7 @@ mod payouts;
 mod plan;
 mod projects;
 mod providers;
+mod pruning;
 mod replay;
 mod result;
 mod schemas;
@@ -117,6 +118,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(log::digest))
         .routes(routes!(log::read))
         .routes(routes!(log::export))
+        .routes(routes!(pruning::show, pruning::prune))
         .routes(routes!(log::show))
         .routes(routes!(health::livez))
         .routes(routes!(health::readyz))

@@ -9,7 +9,7 @@ use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
-use forge_api::{Problem, page::Page, text};
+use forge_api::{Code, Problem, page::Page, text};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::export::Exported;
@@ -43,13 +43,13 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns an account statement for a period: opening balance, entries and closing balance.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
-        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry"),
+        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry that has not been pruned"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("format" = Option<String>, Query, description = "`json` or `csv`")),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
     security(("key" = ["ledger:read"]), ("key" = ["provider"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
-    let from = request.parse_parameter("from", text::day_or_time)?.unwrap_or(Timestamp(0));
+    let from = request.parse_parameter("from", text::day_or_time)?;
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
     let format = request.parameter_list_of("format", &["json", "csv"])?;
     let view = request.view().await?.fixed();
@@ -64,7 +64,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     let (mut closing, mut entries) = (balance, Vec::new());
     'back: while history.is_open() {
         for change in history.next().await? {
-            if change.at < from {
+            if Some(change.at) < from {
                 break 'back;
             }
             if change.at < to {
@@ -80,6 +80,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
             return Err(Problem::bad_parameter("from", detail).with_fix("request a shorter period").into());
         }
     }
+    // Checked last, because the log may have been pruned in the meantime.
+    check_not_pruned(&request, from.unwrap_or(to).min(to))?;
     entries.reverse();
     let statement = Statement {
         account: account.to_string(),
@@ -95,6 +97,18 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         false => response::json(StatusCode::OK, &statement),
     };
     Ok(view.mark(response::with_log_index(response, head)))
+}
+
+/// # Errors
+/// 410 if events at or after `time` have been pruned.
+fn check_not_pruned(request: &ApiRequest, time: Timestamp) -> Result<(), Problem> {
+    let pruned = request.hub().read(|world| world.cluster.pruned());
+    // An exported log can contain events that its cluster has since pruned.
+    if time > pruned.at || request.hub().log().pruned() == EventIndex(0) {
+        return Ok(());
+    }
+    let problem = Problem::new(Code::HistoryPruned, format!("the log has been pruned up to {}", pruned.at));
+    Err(problem.with("pruned_index", pruned.last.0).with_fix("request a later period, or omit `from`"))
 }
 
 /// Parses an account name.

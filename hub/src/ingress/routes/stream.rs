@@ -87,6 +87,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::NodeRemoved(_)
         | Event::NodeLost(_)
         | Event::SegmentArchived(_)
+        | Event::LogPruned(_)
         | Event::ProjectCreated(_)
         | Event::ProjectChanged(_)
         | Event::KeyCreated(_)
@@ -260,8 +261,8 @@ pub async fn page(
     Ok((events, None))
 }
 
-/// Returns the last `limit` matching events in `(after, upto]`, newest first, and the index of the last one returned
-/// if more follow.
+/// Returns the last `limit` matching events in `(after, upto]` that have not been pruned, newest first, and the index
+/// of the last one returned if more follow.
 ///
 /// # Errors
 /// If history cannot be read.

@@ -74,6 +74,7 @@ pub fn events() -> Vec<Event> {
         NodeRemoved { node }.into(),
         NodeLost { node, term: 7 }.into(),
         SegmentArchived { node, first: EventIndex(1), last: EventIndex(65_540), digest: digest(5) }.into(),
+        LogPruned { first: EventIndex(1), last: EventIndex(65_540), at: Timestamp(1_000), head: digest(6) }.into(),
         ProjectCreated { name: "ocean".into(), quota: Some(Credits(1)), weight: 3 }.into(),
         ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300) }.into(),
         KeyCreated {

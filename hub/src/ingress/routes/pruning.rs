@@ -1,0 +1,97 @@
+//! Pruning the replicated log.
+
+use crate::handle::Hub;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use axum::body::Body;
+use axum::http::StatusCode;
+use forge_api::cluster::{Prunable, Pruning};
+use forge_api::requests::{self, PruneRequest};
+use forge_api::{Code, Problem, text};
+use forge_event::*;
+use forge_log::{ReadError, SealedSegment};
+use futures::StreamExt;
+
+/// Returns how far the log has been pruned, and what else could be.
+#[utoipa::path(get, path = "/v1/log/pruning", operation_id = "getLogPruning", tag = "log",
+    params(("before" = Option<String>, Query, description = "A date or timestamp. Reports the segments that end before it as `prunable`")),
+    responses((status = 200, body = Pruning)), security(("key" = ["audit:read"]), ("key" = ["cluster:admin"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    let before = request.parse_parameter("before", text::day_or_time)?;
+    request.wait_for_consistency().await?;
+    let hub = request.hub();
+    let prunable = match before {
+        Some(before) => prunable(hub, before).await?,
+        None => None,
+    };
+    let index = *hub.applied().borrow();
+    Ok(response::with_log_index(response::json(StatusCode::OK, &Pruning { prunable, ..status(hub) }), index))
+}
+
+/// Deletes the oldest archive segments on every node, in the background.
+///
+/// Export them first, as `forge log prune` does: the request is the range and the head of that export.
+#[utoipa::path(post, path = "/v1/log/pruning", operation_id = "pruneLog", tag = "log", request_body = PruneRequest,
+    responses((status = 200, body = Pruning)), security(("key" = ["cluster:admin"])))]
+pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let (first, last, head) = requests::prune(&body)?;
+    request.wait_for_consistency().await?;
+    let hub = request.hub();
+    let index = match request.earlier_commit(&body)? {
+        Some(index) => index,
+        None => {
+            let at = end_time(hub, &exported_segment(hub, last, head)?).await?;
+            request.commit(&body, LogPruned { first, last, at, head }).await?.index
+        }
+    };
+    Ok(response::with_log_index(response::json(StatusCode::OK, &status(hub)), index))
+}
+
+fn status(hub: &Hub) -> Pruning {
+    let (local, logged) = (hub.log().pruned(), hub.read(|world| world.cluster.pruned().last));
+    Pruning { pruned_index: local.0, pending: local < logged, prunable: None }
+}
+
+/// Returns the segment that an export ends with.
+fn exported_segment(hub: &Hub, last: EventIndex, head: Digest) -> Result<SealedSegment, Problem> {
+    let rejected = |detail: String| {
+        Problem::new(Code::InvalidTransition, detail).with_fix("use `forge log prune`, which exports the events first")
+    };
+    match hub.log().segments(EventIndex(last.0 - 1)).first().filter(|segment| segment.last() == last) {
+        None => Err(rejected(format!("prune: no archive segment on this node ends at event {last}"))),
+        Some(segment) if segment.head.digest != head => {
+            Err(rejected(format!("prune: `head` is not the head of an export that ends at event {last}")))
+        }
+        Some(segment) => Ok(*segment),
+    }
+}
+
+/// Returns the segments that end before `before` and have been reported as archived.
+async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiError> {
+    let (pruned, archived) = hub.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
+    let mut segments = hub.log().segments(pruned);
+    segments.retain(|segment| segment.last() <= archived);
+    let (mut count, mut limit, mut last) = (0, segments.len(), None);
+    while count < limit {
+        let middle = usize::midpoint(count, limit);
+        match end_time(hub, &segments[middle]).await? {
+            at if at < before => (count, last) = (middle + 1, Some((segments[middle].last(), at))),
+            _ => limit = middle,
+        }
+    }
+    Ok(last.map(|(last, at)| Prunable {
+        first: pruned.0 + 1,
+        last: last.0,
+        last_at: at.to_string(),
+        segments: count as u64,
+        bytes: segments[..count].iter().map(|segment| segment.bytes).sum(),
+    }))
+}
+
+/// Returns the log time of a segment's last batch.
+async fn end_time(hub: &Hub, segment: &SealedSegment) -> Result<Timestamp, Problem> {
+    let read = hub.log().read(segment.last()).next().await;
+    let read = read.unwrap_or(Err(ReadError::Incomplete { from: segment.last() }));
+    read.map(|read| read.batch.at).map_err(|error| history_problem(&error))
+}

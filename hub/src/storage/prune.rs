@@ -1,0 +1,42 @@
+//! Carries out `log.pruned` on this node.
+//!
+//! The fact names only the point. Each node replays the state at that point, which takes the place of the events before
+//! it, and deletes nothing until that state is durable. A node that cannot replay gets the state from a peer instead,
+//! when the log repairs or completes its archive.
+
+use super::past::{Moment, PastError, PastStates};
+use crate::handle::{Hub, committed};
+use forge_event::EventIndex;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::warn;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Prunes the local archive whenever it is behind the replicated state. Never returns.
+pub async fn run(hub: Hub, past: Arc<PastStates>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let last = hub.read(|world| world.cluster.pruned().last);
+        // This node may not have sealed or fetched the last of the segments yet.
+        let is_due = hub.log().pruned() < last && !hub.log().segments(EventIndex(last.0 - 1)).is_empty();
+        if is_due && let Err(error) = prune(&hub, &past, last).await {
+            warn!(%error, last = last.0, "failed to prune the archive; will retry");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+async fn prune(hub: &Hub, past: &Arc<PastStates>, last: EventIndex) -> io::Result<()> {
+    let world = match past.state_at(None, Moment::Event(last)).await {
+        // The next attempt continues from where this replay got to.
+        Err(PastError::Busy) => return Ok(()),
+        replayed => replayed.map_err(io::Error::other)?,
+    };
+    hub.log().prune(world.head, Box::new(move |out| committed::encode(&world, out))).await?;
+    past.forget_before(last);
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Writes and reads segment files.
+//!
+//! ```text
+//! header     frame, version 4: as in an export
+//! blocks     frames, version 1: the chain head after the block, then the frames of its batches, compressed with DEFLATE
+//! trailer    frame, version 255: as in an export
+//! ```
+//!
+//! Blocks are compressed independently, so a reader skips the ones before its first event without inflating them.
+
+use super::segment::SegmentFile;
+use super::{corrupt, io_error};
+use crate::encoding::{from_bytes, to_bytes};
+use crate::files::{FileWriter, Files};
+use crate::log::{ReadBatch, ReadError, SealedSegment};
+use bytes::{Buf, Bytes, BytesMut};
+use forge_event::archive::{HEADER_BYTES_MAX, Header, MAGIC, TRAILER_VERSION, Trailer, encode_trailer};
+use forge_event::codec::{FRAME_HEADER_BYTES, decode_with_spans, frame, unframe};
+use forge_event::limits::BATCH_BYTES_MAX;
+use forge_event::{Digest, EventIndex, Head};
+use miniz_oxide::deflate::compress_to_vec;
+use miniz_oxide::inflate::decompress_to_vec_with_limit;
+use std::io;
+use std::sync::Arc;
+
+const SEGMENT_VERSION: u8 = 4;
+const BLOCK_VERSION: u8 = 1;
+/// A block ends with the batch that takes its uncompressed size to this.
+const BLOCK_BYTES: usize = 64 * 1024;
+/// Maximum size of a block, compressed or not.
+const BLOCK_BYTES_MAX: usize = 2 * (BLOCK_BYTES + BATCH_BYTES_MAX);
+/// Much of a batch is digests and salt, so higher levels gain little.
+const COMPRESSION_LEVEL: u8 = 2;
+/// Bytes per read call.
+const READ_BYTES: usize = 256 * 1024;
+
+/// Writes a segment one batch at a time.
+pub struct SegmentWriter {
+    file: Box<dyn FileWriter>,
+    name: String,
+    hasher: blake3::Hasher,
+    sealed: SealedSegment,
+    /// The frames that have not been written yet.
+    block: Vec<u8>,
+}
+
+impl SegmentWriter {
+    pub fn create(files: &Arc<dyn Files>, name: String, cluster: Digest, before: Head) -> io::Result<Self> {
+        let file = files.create(&name)?;
+        let hasher = blake3::Hasher::new();
+        let sealed =
+            SealedSegment { cluster, before, head: before, raft_index: 0, digest: Digest::default(), bytes: 0 };
+        let mut writer = SegmentWriter { file, name, hasher, sealed, block: Vec::new() };
+        writer.write(&frame(SEGMENT_VERSION, &to_bytes(&Header { magic: MAGIC, cluster, before })))?;
+        Ok(writer)
+    }
+
+    /// Appends the next batch.
+    pub fn push(&mut self, read: &ReadBatch) -> io::Result<()> {
+        assert_eq!(read.batch.expected, self.sealed.head, "batches must be consecutive");
+        self.sealed.head = read.head;
+        self.block.extend_from_slice(&read.frame);
+        if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
+    }
+
+    fn write_block(&mut self) -> io::Result<()> {
+        if self.block.is_empty() {
+            return Ok(());
+        }
+        let payload = [to_bytes(&self.sealed.head), compress_to_vec(&self.block, COMPRESSION_LEVEL)].concat();
+        self.block.clear();
+        self.write(&frame(BLOCK_VERSION, &payload))
+    }
+
+    /// Finishes the file, then reads it back to verify it. The caller writes the sidecar.
+    pub fn finish(mut self, files: &Arc<dyn Files>, raft_index: u64) -> Result<SegmentFile, ReadError> {
+        let trailer = encode_trailer(&Trailer::between(&self.sealed.before, self.sealed.head));
+        self.write_block().and_then(|()| self.write(&trailer)).map_err(|error| io_error(&self.name, error))?;
+        let SegmentWriter { file, name, hasher, sealed, .. } = self;
+        file.finish().map_err(|error| io_error(&name, error))?;
+        let sealed = SealedSegment { raft_index, digest: Digest(*hasher.finalize().as_bytes()), ..sealed };
+        let segment = SegmentFile { name, sealed };
+        verify(files, &segment)?;
+        Ok(segment)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.sealed.bytes += bytes.len() as u64;
+        self.file.write(bytes)
+    }
+}
+
+/// Fully verifies a segment: frames, hash chain, trailer and digest.
+pub fn verify(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
+    let mut reader = SegmentReader::open(files.clone(), segment)?;
+    while reader.next()?.is_some() {}
+    read_back(files, segment)
+}
+
+/// Verifies a segment's digest.
+pub fn read_back(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
+    let found = digest_of(files, &segment.name, segment.sealed.bytes)?;
+    if found == segment.sealed.digest { Ok(()) } else { Err(corrupt(&segment.name)) }
+}
+
+/// Hashes the first `bytes` bytes of a file.
+pub fn digest_of(files: &Arc<dyn Files>, name: &str, bytes: u64) -> Result<Digest, ReadError> {
+    let mut hasher = blake3::Hasher::new();
+    let mut at = 0;
+    while at < bytes {
+        let part = files.read_at(name, at, READ_BYTES).map_err(|error| io_error(name, error))?;
+        if part.is_empty() {
+            break;
+        }
+        at += part.len() as u64;
+        hasher.update(&part);
+    }
+    Ok(Digest(*hasher.finalize().as_bytes()))
+}
+
+/// Streams the batches of a segment with bounded memory.
+pub struct SegmentReader {
+    files: Arc<dyn Files>,
+    file: SegmentFile,
+    offset: u64,
+    buffer: BytesMut,
+    /// The unread frames of the current block.
+    block: Bytes,
+    /// Blocks that end before this event are skipped.
+    pub from: EventIndex,
+    pub head: Head,
+    /// The expected final head, or `None` if the sidecar is missing.
+    pub end: Option<Head>,
+    done: bool,
+}
+
+impl SegmentReader {
+    pub fn open(files: Arc<dyn Files>, file: &SegmentFile) -> Result<Self, ReadError> {
+        let head = file.sealed.before;
+        let (buffer, block, from) = (BytesMut::new(), Bytes::new(), file.sealed.first());
+        let end = Some(file.sealed.head);
+        let mut reader =
+            SegmentReader { files, file: file.clone(), offset: 0, buffer, block, from, head, end, done: false };
+        let header = reader.frame()?.ok_or_else(|| reader.bad())?;
+        let (version, payload, _) = unframe(&header, HEADER_BYTES_MAX).map_err(|_| reader.bad())?;
+        let read: Header = from_bytes(payload, "a header").map_err(|_| reader.bad())?;
+        let expected = Header { magic: MAGIC, cluster: file.sealed.cluster, before: file.sealed.before };
+        if version != SEGMENT_VERSION || read != expected {
+            return Err(reader.bad());
+        }
+        Ok(reader)
+    }
+
+    pub fn file(&self) -> &SegmentFile {
+        &self.file
+    }
+
+    /// Returns the next batch, or `None` after a valid trailer.
+    pub fn next(&mut self) -> Result<Option<ReadBatch>, ReadError> {
+        while self.block.is_empty() {
+            if self.done {
+                return Ok(None);
+            }
+            self.next_block()?;
+        }
+        let (batch, spans, length) = decode_with_spans(&self.block).map_err(|_| self.bad())?;
+        let frame = self.block.split_to(length);
+        if batch.expected != self.head {
+            return Err(self.bad());
+        }
+        self.head = self.head.after(&frame, batch.len());
+        Ok(Some(ReadBatch { batch, frame, spans, head: self.head }))
+    }
+
+    /// Inflates or skips the next block, or checks the trailer.
+    fn next_block(&mut self) -> Result<(), ReadError> {
+        let frame = self.frame()?.ok_or_else(|| self.bad())?;
+        let (version, payload, _) = unframe(&frame, BLOCK_BYTES_MAX).map_err(|_| self.bad())?;
+        if version == TRAILER_VERSION {
+            let read: Trailer = from_bytes(payload, "a trailer").map_err(|_| self.bad())?;
+            let last = read == Trailer::between(&self.file.sealed.before, self.head)
+                && self.end.is_none_or(|end| end == self.head);
+            self.done = last && self.frame()?.is_none();
+            return if self.done { Ok(()) } else { Err(self.bad()) };
+        }
+        let (head, compressed): (Head, _) = postcard::take_from_bytes(payload).map_err(|_| self.bad())?;
+        if version != BLOCK_VERSION || head.events <= self.head.events || head.batches <= self.head.batches {
+            return Err(self.bad());
+        }
+        if head.events < self.from.0 {
+            self.head = head;
+        } else {
+            self.block = decompress_to_vec_with_limit(compressed, BLOCK_BYTES_MAX).map_err(|_| self.bad())?.into();
+        }
+        Ok(())
+    }
+
+    /// Returns the next frame, or `None` at the end of the file.
+    fn frame(&mut self) -> Result<Option<Bytes>, ReadError> {
+        if !self.fill(FRAME_HEADER_BYTES)? {
+            return if self.buffer.is_empty() { Ok(None) } else { Err(self.bad()) };
+        }
+        let length = u32::from_le_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]]) as usize;
+        if length > BLOCK_BYTES_MAX || !self.fill(FRAME_HEADER_BYTES + length)? {
+            return Err(self.bad());
+        }
+        Ok(Some(self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze()))
+    }
+
+    /// Buffers at least `length` bytes. Returns `false` if the file ends first.
+    fn fill(&mut self, length: usize) -> Result<bool, ReadError> {
+        while self.buffer.remaining() < length {
+            let part = self.files.read_at(&self.file.name, self.offset, READ_BYTES);
+            let part = part.map_err(|error| io_error(&self.file.name, error))?;
+            if part.is_empty() {
+                return Ok(false);
+            }
+            self.offset += part.len() as u64;
+            self.buffer.extend_from_slice(&part);
+        }
+        Ok(true)
+    }
+
+    fn bad(&self) -> ReadError {
+        corrupt(&self.file.name)
+    }
+}

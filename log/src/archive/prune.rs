@@ -1,0 +1,94 @@
+//! Replaces the oldest segments with the *base*: a snapshot of the state at their end.
+//!
+//! The base stands in for events 1 to its head as the archive's first segment, so it is listed, scrubbed, fetched and
+//! repaired like any other. It is durable before anything is removed.
+
+use super::format::digest_of;
+use super::segment::{SegmentFile, base_name, remove_pruned};
+use super::{Archive, HeldSegments};
+use crate::files::AsWrite;
+use crate::log::SealedSegment;
+use crate::machine::FrozenState;
+use crate::snapshot::{self, SnapshotFile, SnapshotWriter};
+use forge_event::{EventIndex, Head, RulesVersion};
+use std::io;
+use tokio::sync::OwnedSemaphorePermit;
+
+impl HeldSegments {
+    pub(super) fn base(&self) -> Option<&SegmentFile> {
+        self.segments.first().filter(|first| first.is_base())
+    }
+
+    /// The last pruned event, or 0.
+    pub(super) fn pruned(&self) -> EventIndex {
+        self.base().map_or(EventIndex(0), |base| base.sealed.last())
+    }
+}
+
+impl Archive {
+    pub(crate) fn pruned(&self) -> EventIndex {
+        self.held().pruned()
+    }
+
+    /// Returns the base and its last event, unless it is damaged.
+    pub(crate) fn base(&self) -> Option<(SnapshotFile, EventIndex)> {
+        let held = self.held();
+        let base = held.intact_segments().next().filter(|first| first.is_base())?;
+        Some((SnapshotFile { files: self.files.clone(), name: base.name.clone() }, base.sealed.last()))
+    }
+
+    /// Returns the segment that ends at `head`.
+    pub(crate) fn segment_ending_at(&self, head: Head) -> io::Result<SealedSegment> {
+        let found = self.held().segments.iter().map(|segment| segment.sealed).find(|sealed| sealed.head == head);
+        found.ok_or_else(|| io::Error::other(format!("no segment on this node ends at event {}", head.events)))
+    }
+
+    /// Returns the permit that writing or fetching a base requires.
+    pub(crate) fn begin_pruning(&self) -> io::Result<OwnedSemaphorePermit> {
+        let busy = |_| io::Error::new(io::ErrorKind::ResourceBusy, "the archive is already being pruned");
+        self.pruning.clone().try_acquire_owned().map_err(busy)
+    }
+
+    /// Prunes the archive up to the end of `last`, given the state at that point. Blocks.
+    pub(crate) fn prune(&self, last: SealedSegment, rules_version: RulesVersion, state: FrozenState) -> io::Result<()> {
+        let _permit = self.begin_pruning()?;
+        if last.last() <= self.pruned() {
+            return Ok(());
+        }
+        let name = base_name(last.last());
+        let mut file = self.files.create(&name)?;
+        SnapshotWriter::new(AsWrite(&mut *file), rules_version, last.head)?.section(state)?;
+        file.finish()?;
+        SnapshotFile { files: self.files.clone(), name: name.clone() }.verify()?;
+        let bytes = self.files.length(&name)?;
+        let digest = digest_of(&self.files, &name, bytes).map_err(io::Error::other)?;
+        self.set_base(SegmentFile { name, sealed: SealedSegment { before: Head::default(), digest, bytes, ..last } })
+    }
+
+    /// Makes a verified file the base, and removes everything that precedes it. It must not be older than the current
+    /// base.
+    pub(super) fn set_base(&self, base: SegmentFile) -> io::Result<()> {
+        base.write_sidecar(&self.files)?;
+        let SealedSegment { cluster, head, .. } = base.sealed;
+        let last = base.sealed.last();
+        let mut held = self.held();
+        let count = held.segments.partition_point(|segment| segment.sealed.last() <= last);
+        let removed: Vec<SegmentFile> = held.segments.splice(..count, [base.clone()]).collect();
+        held.damaged.retain(|first| *first > last);
+        held.partial.take_if(|partial| partial.sealed.first() <= last);
+        // Consecutive missing segments are tracked as one entry, which may begin before the base ends.
+        if let Some(lost) = held.segments.get_mut(1).filter(|next| next.sealed.first() <= last) {
+            *lost = SegmentFile::lost(head, lost.sealed.head, cluster, lost.sealed.raft_index);
+            held.damaged.insert(EventIndex(last.0 + 1));
+        }
+        self.count.send_replace(held.count());
+        drop(held);
+        remove_pruned(&self.files, &base)?;
+        removed.iter().try_for_each(|segment| self.files.remove_quarantined(&segment.name))?;
+        snapshot::remove_before(&self.files, last)?;
+        let segments = removed.iter().filter(|segment| !segment.is_base());
+        let (segments, bytes) = (segments.clone().count(), segments.map(|segment| segment.sealed.bytes).sum::<u64>());
+        tracing::info!(last = last.0, segments, bytes, "pruned the archive");
+        Ok(())
+    }
+}

@@ -1,0 +1,182 @@
+//! Snapshot files: a serialized state and its position in the log.
+
+mod stream;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use stream::SnapshotHead;
+pub use stream::{SnapshotReader, SnapshotWriter, is_snapshot};
+
+use crate::files::{AsWrite, FileReader, Files};
+use crate::machine::Machine;
+use crate::types::term_of;
+use forge_event::EventIndex;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+pub const FOLDER: &str = "snapshots";
+/// Limits on the number and total size of the snapshots retained for historical queries.
+const HISTORY_MAX: usize = 16;
+const HISTORY_BYTES_MAX: u64 = 1 << 30;
+/// Historical snapshots are deleted when free disk space falls below this.
+const HISTORY_FREE_BYTES_MIN: u64 = 4 << 30;
+
+/// A snapshot on disk.
+#[derive(Clone)]
+pub struct SnapshotFile {
+    pub files: Arc<dyn Files>,
+    pub name: String,
+}
+
+impl SnapshotFile {
+    /// Durably writes a snapshot of `state` to the snapshot directory.
+    pub(crate) fn write(
+        files: Arc<dyn Files>,
+        head: &SnapshotHead,
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<SnapshotFile> {
+        let (term, index) = head.log_id.map_or((0, 0), |id| (term_of(&id), id.index));
+        let name = format!("{FOLDER}/{index:020}-{term:020}.snapshot");
+        let mut file = files.create(&name)?;
+        SnapshotWriter::with_head(AsWrite(&mut *file), head)?.section(state)?;
+        file.finish()?;
+        Ok(SnapshotFile { files, name })
+    }
+
+    /// Whether the file is in the snapshot directory, as opposed to having been received from a peer.
+    pub fn is_kept(&self) -> bool {
+        self.name.starts_with(FOLDER)
+    }
+
+    pub fn bytes(&self) -> FileReader {
+        FileReader::new(self.files.clone(), self.name.clone())
+    }
+
+    /// Reads the header, whatever its rules version.
+    ///
+    /// # Errors
+    /// `InvalidData` if it is corrupt, or `Unsupported` if the file has a different format version.
+    pub fn open(&self) -> io::Result<SnapshotReader<FileReader>> {
+        SnapshotReader::open_any(self.bytes()).map_err(|error| self.named(error))
+    }
+
+    /// Verifies a snapshot without a projection, and returns its header.
+    pub(crate) fn verify(&self) -> io::Result<SnapshotHead> {
+        let mut reader = self.open()?;
+        let head = reader.header.clone();
+        reader.section(|_| ()).and_then(|()| reader.finish()).map_err(|error| self.named(error))?;
+        Ok(head)
+    }
+
+    /// Writes this snapshot together with the machine's projection.
+    pub fn export(&self, machine: &dyn Machine, out: &mut dyn Write) -> io::Result<()> {
+        let mut reader = self.open()?;
+        let mut writer = SnapshotWriter::with_head(out, &reader.header)?;
+        writer.copy_section(&mut reader).map_err(|error| self.named(error))?;
+        writer.section(|out| machine.export_projection(out))
+    }
+
+    /// Adds the file name to an error.
+    pub fn named(&self, error: io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("{}: {error}", self.name))
+    }
+}
+
+/// The snapshots on disk, oldest first.
+fn list(files: &Arc<dyn Files>) -> io::Result<Vec<SnapshotFile>> {
+    let names = files.list(FOLDER)?.into_iter().filter(|name| name.ends_with(".snapshot"));
+    Ok(names.map(|name| SnapshotFile { files: files.clone(), name: format!("{FOLDER}/{name}") }).collect())
+}
+
+/// The newest snapshot on disk.
+pub fn newest(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>> {
+    Ok(list(files)?.pop())
+}
+
+/// Quarantines corrupt snapshots until the newest one is intact. `purged` is the last entry purged from the Raft log.
+///
+/// # Errors
+/// `InvalidData` if no intact snapshot covers `purged`, in which case this node cannot restore its state.
+pub fn check(files: &Arc<dyn Files>, purged: Option<u64>) -> io::Result<()> {
+    let mut last_fault = format!("{FOLDER}/ contains no usable snapshot");
+    while let Some(file) = newest(files)? {
+        match file.verify() {
+            Ok(head) if head.log_id.map(|id| id.index) >= purged => return Ok(()),
+            Ok(_) => break,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::error!(%error, "quarantining a corrupt snapshot and falling back to the previous one");
+                files.quarantine(&file.name)?;
+                last_fault = error.to_string();
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let Some(purged) = purged else { return Ok(()) };
+    let text =
+        format!("{last_fault}: the log was purged up to entry {purged}, and no local snapshot covers that entry");
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+/// Lists the snapshots before `keep`, except the most recent one, which may still be in transfer to a peer.
+fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>> {
+    let mut names: Vec<String> = files.list(FOLDER)?.into_iter().map(|name| format!("{FOLDER}/{name}")).collect();
+    names.retain(|name| name < &keep.name);
+    names.pop();
+    Ok(names)
+}
+
+/// Thins out the snapshots before `keep` to fit the history limits. The survivors are spread across the log, so that
+/// any past state can be replayed from a nearby one.
+pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<()> {
+    let mut names = older(files, keep)?;
+    // Pruning may remove a snapshot at any time.
+    let mut lengths: Vec<u64> = names.iter().map(|name| files.length(name).unwrap_or(0)).collect();
+    while names.len() > HISTORY_MAX || lengths.iter().sum::<u64>() > HISTORY_BYTES_MAX {
+        let least = most_redundant(&names);
+        files.remove(&names.remove(least))?;
+        lengths.remove(least);
+    }
+    Ok(())
+}
+
+/// Returns the snapshot whose removal leaves the smallest gap.
+fn most_redundant(names: &[String]) -> usize {
+    let index =
+        |name: &String| name[FOLDER.len() + 1..].split('-').next().and_then(|digits| digits.parse::<u64>().ok());
+    let places: Vec<u64> = std::iter::once(0).chain(names.iter().map(|name| index(name).unwrap_or(0))).collect();
+    let gaps = places.windows(3).map(|near| near[2] - near[0]).enumerate();
+    gaps.min_by_key(|(_, gap)| *gap).map_or(0, |(at, _)| at)
+}
+
+/// Deletes the historical snapshots if disk space would be low after writing another `bytes`.
+pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
+    let free = files.free_bytes().unwrap_or(u64::MAX);
+    match newest(files)? {
+        Some(keep) if free < HISTORY_FREE_BYTES_MIN.saturating_add(bytes) => {
+            older(files, &keep)?.iter().try_for_each(|name| files.remove(name))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Deletes the snapshots that precede event `pruned`, except the newest snapshot.
+pub fn remove_before(files: &Arc<dyn Files>, pruned: EventIndex) -> io::Result<()> {
+    for file in list(files)?.iter().rev().skip(1) {
+        // A snapshot with an unreadable header is of no use either.
+        if !file.open().is_ok_and(|reader| reader.head().events >= pruned.0) {
+            files.remove(&file.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the newest snapshot whose last event is after `after` and at most `upto`.
+pub fn between(files: &Arc<dyn Files>, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotFile>> {
+    for file in list(files)?.into_iter().rev() {
+        let events = file.open()?.head().events;
+        if events <= upto.0 {
+            return Ok((events > after.0).then_some(file));
+        }
+    }
+    Ok(None)
+}
