@@ -108,7 +108,7 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
     let provider = fact(hub, by(None, "v"), ProviderCreated { name: "v".into() }).await.expect("create provider");
     let token_digest = Digest::of(b"token");
     let expires_at = hub.clock().now().after(DurationMs(60_000));
-    let enrolment = EnrolmentCreated { provider: ProviderId(provider.0), anchor: true, expires_at, token_digest };
+    let enrolment = EnrolmentCreated::single_use(ProviderId(provider.0), true, expires_at, token_digest);
     fact(hub, by(None, "e"), enrolment).await.expect("create enrolment");
     let enrolled = hub.command(Command::Enrol { token: token_digest, public_key: [7; 32] }).await.expect("enrol");
     let agent = AgentId::from_event(enrolled.index);

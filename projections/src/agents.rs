@@ -3,11 +3,18 @@
 //! How busy and how fast an agent is belongs to the [`scheduler`](crate::scheduler), and how far it is trusted to
 //! [`verification`](crate::verification).
 
-use crate::cluster::Deadline;
+mod absences;
+mod enrolments;
+
+pub(crate) use absences::Kept;
+pub use enrolments::{Enrolment, EnrolmentState, Enrolments};
+
+use crate::cluster::{Deadline, Now};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::random::Random;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use absences::Absences;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
@@ -15,14 +22,28 @@ use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+/// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the memory.
+pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
+
 /// A live connection between an agent and a node.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Session {
     /// The node that holds the connection and dispatches shards over it.
     pub node: NodeId,
     pub slots: u32,
+    /// Whether the agent gets no new work, because it is shutting down or has been drained.
     pub draining: bool,
+    pub is_shutting_down: bool,
     pub joined: EventIndex,
+}
+
+/// An operator's order to give an agent no new work. Unlike a shutdown, it outlasts the session.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Drain {
+    /// The `agent.drained` event.
+    pub index: EventIndex,
+    pub at: Timestamp,
+    pub reason: Option<String>,
 }
 
 /// The end of an agent's last session.
@@ -39,6 +60,11 @@ pub struct Agent {
     pub provider: ProviderId,
     pub anchor: bool,
     pub public_key: [u8; 32],
+    /// The token with which it enrolled, which may have been forgotten since.
+    pub enrolment: EventIndex,
+    /// Whether that token is reusable.
+    pub is_fleet: bool,
+    pub drain: Option<Drain>,
     /// The number of sessions so far. Messages that carry an earlier epoch are rejected.
     pub epoch: Epoch,
     pub session: Option<Session>,
@@ -71,22 +97,14 @@ impl Agent {
     }
 }
 
-/// A single-use token with which an agent enrols.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct Enrolment {
-    pub provider: ProviderId,
-    pub anchor: bool,
-    pub expires_at: Timestamp,
-    pub spent: Option<AgentId>,
-}
-
 /// The registry of providers and agents.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Agents {
     providers: CowMap<ProviderId, ProviderCreated>,
-    /// Keyed by the `enrolment.created` event.
-    enrolments: CowMap<EventIndex, Enrolment>,
-    enrolment_tokens: CowMap<Digest, EventIndex>,
+    enrolments: Enrolments,
+    /// The number of each provider's entries in `agents`.
+    agent_counts: CowMap<ProviderId, u32>,
+    absences: Absences,
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
     sessions: CowMap<(NodeId, AgentId), ()>,
@@ -94,7 +112,7 @@ pub struct Agents {
     anchors: CowMap<AgentId, ()>,
 }
 
-impl_root!(Agents { providers, enrolments, enrolment_tokens, agents, by_key, sessions, anchors });
+impl_root!(Agents { providers, enrolments, agent_counts, absences, agents, by_key, sessions, anchors });
 
 impl Index<AgentId> for Agents {
     type Output = Agent;
@@ -159,15 +177,16 @@ impl Agents {
         self.providers.iter().map(|(id, provider)| (*id, provider))
     }
 
-    /// Returns the enrolment that an `enrolment.created` event created.
-    pub fn enrolment(&self, index: EventIndex) -> Option<&Enrolment> {
-        self.enrolments.get(&index)
+    pub fn enrolments(&self) -> &Enrolments {
+        &self.enrolments
     }
 
-    /// Returns the enrolment whose token has this digest, and the event that created it.
-    pub fn enrolment_with_token(&self, token: &Digest) -> Option<(EventIndex, &Enrolment)> {
-        let index = *self.enrolment_tokens.get(token)?;
-        Some((index, self.enrolment(index)?))
+    pub(crate) fn absences(&self) -> &Absences {
+        &self.absences
+    }
+
+    pub(crate) fn absences_mut(&mut self) -> &mut Absences {
+        &mut self.absences
     }
 
     pub(crate) fn require(&self, id: AgentId) -> Result<&Agent, Rejection> {
@@ -193,16 +212,16 @@ impl Agents {
             Event::ProviderCreated(e) => check_name("/name", &e.name),
             Event::EnrolmentCreated(e) => {
                 self.require_provider(e.provider)?;
-                ensure(!self.enrolment_tokens.contains(&e.token_digest) && e.expires_at > at, || {
-                    Rejection::internal("an enrolment needs a new token and an expiry in the future")
-                })
+                self.enrolments.admit_new(e, at)
             }
+            Event::EnrolmentRevoked(e) => ensure(self.enrolments.get(e.enrolment).is_some(), || {
+                Rejection::not_found(alloc::format!("enrolment token {}", e.enrolment))
+            }),
             Event::AgentEnrolled(e) => {
-                let enrolment = self.enrolment(e.enrolment).filter(|enrolment| at < enrolment.expires_at);
-                let enrolment = enrolment.ok_or(Rejection::TokenUnknown)?;
-                ensure(enrolment.spent.is_none(), || Rejection::EnrolmentSpent)?;
-                ensure((enrolment.provider, enrolment.anchor) == (e.provider, e.anchor), || {
-                    Rejection::internal("the agent does not match its enrolment")
+                let is_reusable = self.enrolments.admit_use(e, at)?.is_reusable();
+                let has_room = self.agent_counts.get(&e.provider).is_none_or(|count| *count < PROVIDER_AGENTS_MAX);
+                ensure(has_room || !is_reusable, || Rejection::QuotaExceeded {
+                    detail: alloc::format!("provider {} already has {PROVIDER_AGENTS_MAX} agents", e.provider),
                 })?;
                 self.require_unused_key(&e.public_key)
             }
@@ -214,6 +233,11 @@ impl Agents {
             }
             Event::AgentJoined(e) => self.admit_session(e),
             Event::AgentDraining(e) => self.require_session(e.agent, e.epoch),
+            Event::AgentDrained(e) => {
+                ensure(self.agents.contains(&e.agent), || Rejection::not_found(e.agent))?;
+                e.reason.iter().try_for_each(|reason| check_name("/reason", reason))
+            }
+            Event::AgentUndrained(e) => ensure(self.agents.contains(&e.agent), || Rejection::not_found(e.agent)),
             Event::AgentLost(e) => self.require_session(e.agent, e.epoch),
             Event::AgentsObserved(e) => e.agents.iter().try_for_each(|seen| self.require(seen.agent).map(drop)),
             other => unreachable!("{} is not a fact about agents", other.name()),
@@ -231,8 +255,8 @@ impl Agents {
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
-        let Capabilities { cpu_class, gpu, region, software, kinds, .. } = &e.capabilities;
-        let names = [cpu_class, region].into_iter().chain(gpu).chain(software).chain(kinds);
+        let Capabilities { host, cpu_class, gpu, region, software, kinds, .. } = &e.capabilities;
+        let names = [host, cpu_class, region].into_iter().chain(gpu).chain(software).chain(kinds);
         let is_valid = !cpu_class.is_empty()
             && [software, kinds].iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
             && names.map(String::len).max() <= Some(NAME_BYTES_MAX);
@@ -243,20 +267,20 @@ impl Agents {
     }
 
     /// Applies an event about providers, enrolment or sessions. Sessions end through [`Agents::disconnect`].
-    pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
+    pub(crate) fn apply(&mut self, event: &Event, Now { index, at }: Now) {
         match event {
             Event::ProviderCreated(e) => drop(self.providers.insert(ProviderId::from_event(index), e.clone())),
-            Event::EnrolmentCreated(e) => {
-                let EnrolmentCreated { provider, anchor, expires_at, token_digest } = *e;
-                self.enrolments.insert(index, Enrolment { provider, anchor, expires_at, spent: None });
-                self.enrolment_tokens.insert(token_digest, index);
-            }
+            Event::EnrolmentCreated(e) => self.enrolments.create(index, e),
+            Event::EnrolmentRevoked(e) => self.enrolments.revoke(e.enrolment, at),
+            Event::EnrolmentForgotten(e) => self.enrolments.forget(e.enrolment),
             Event::AgentEnrolled(e) => {
                 let (id, AgentEnrolled { provider, anchor, public_key, enrolment }) =
                     (AgentId::from_event(index), e.clone());
-                self.agents.insert(id, Arc::new(Agent { provider, anchor, public_key, ..Agent::default() }));
+                let is_fleet = self.enrolments.record_use(enrolment, at);
+                let agent = Agent { provider, anchor, public_key, enrolment, is_fleet, ..Agent::default() };
+                self.agents.insert(id, Arc::new(agent));
                 self.by_key.insert(public_key, id);
-                self.enrolments.get_mut(&enrolment).expect("admitted with this enrolment").spent = Some(id);
+                *self.agent_counts.get_or_default(provider) += 1;
             }
             Event::AgentKeyReplaced(e) => {
                 self.agent_mut(e.agent).public_key = e.public_key;
@@ -266,7 +290,9 @@ impl Agents {
                 self.end_session(e.agent);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
-                agent.session = Some(Session { node: e.node, slots: e.slots, draining: false, joined: index });
+                let (draining, is_shutting_down) = (agent.drain.is_some(), false);
+                agent.session =
+                    Some(Session { node: e.node, slots: e.slots, draining, is_shutting_down, joined: index });
                 agent.lost = None;
                 agent.capabilities = e.capabilities.clone();
                 let is_anchor = agent.anchor;
@@ -274,8 +300,11 @@ impl Agents {
                 self.sessions.insert((e.node, e.agent), ());
             }
             Event::AgentDraining(e) => {
-                self.agent_mut(e.agent).session.as_mut().expect("admitted with a session").draining = true;
+                let session = self.agent_mut(e.agent).session.as_mut().expect("admitted with a session");
+                (session.draining, session.is_shutting_down) = (true, true);
             }
+            Event::AgentDrained(e) => self.set_drain(e.agent, Some(Drain { index, at, reason: e.reason.clone() })),
+            Event::AgentUndrained(e) => self.set_drain(e.agent, None),
             other => unreachable!("{} is not an event about agents", other.name()),
         }
     }
@@ -283,6 +312,22 @@ impl Agents {
     pub(crate) fn disconnect(&mut self, id: AgentId, lost: Lost) {
         self.end_session(id);
         self.agent_mut(id).lost = Some(lost);
+    }
+
+    /// Removes an agent that is offline and not an anchor.
+    pub(crate) fn forget(&mut self, id: AgentId) {
+        let agent = self.agents.remove(&id).expect("only enrolled agents are forgotten");
+        self.by_key.remove(&agent.public_key);
+        self.absences.set(id, None);
+        *self.agent_counts.get_or_default(agent.provider) -= 1;
+    }
+
+    fn set_drain(&mut self, id: AgentId, drain: Option<Drain>) {
+        let agent = self.agent_mut(id);
+        if let Some(session) = &mut agent.session {
+            session.draining = session.is_shutting_down || drain.is_some();
+        }
+        agent.drain = drain;
     }
 
     fn end_session(&mut self, id: AgentId) {

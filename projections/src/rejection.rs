@@ -57,11 +57,11 @@ pub enum Rejection {
     /// The API key is revoked, expired or unknown.
     #[error("API key {0} is revoked, expired or unknown")]
     KeyNotLive(KeyId),
-    /// The single-use token has already been used.
+    /// The token has been used as often as it allows.
     #[error("the token has already been used; request a new one")]
     EnrolmentSpent,
-    /// The single-use token is expired or unknown.
-    #[error("the token is expired or unknown; request a new one")]
+    /// The token is expired, revoked or unknown.
+    #[error("the token is expired, revoked or unknown; request a new one")]
     TokenUnknown,
     /// The session's epoch is not the current one.
     #[error("the session is stale; agent {agent} is at epoch {current}")]

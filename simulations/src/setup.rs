@@ -119,7 +119,7 @@ pub async fn agents(
         let provider = *rng.pick(&providers);
         // Every other agent is an anchor, unless it is dishonest.
         let anchor = *kind != AgentKind::Dishonest && number % 2 == 0;
-        let enrolment = EnrolmentCreated { provider, anchor, expires_at, token_digest };
+        let enrolment = EnrolmentCreated::single_use(provider, anchor, expires_at, token_digest);
         admin(cluster, &format!("enrolment {number}"), enrolment.into()).await?;
         let mut secret = [0; 32];
         rng.fill(&mut secret);

@@ -1,5 +1,6 @@
 //! The agent's main loop: connect to a hub, serve the session, and reconnect until drained or stopped.
 
+use crate::activity::{OutageLog, ShardCounts, with_causes};
 use crate::blobs::Blobs;
 use crate::capabilities;
 use crate::config::AgentConfig;
@@ -14,15 +15,15 @@ use forge_network::Identity;
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::{ALPN_AGENT, AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A draining agent gives up if it cannot reach a hub for this long.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
 
@@ -31,11 +32,11 @@ const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
 pub enum Stopped {
     #[error("drained")]
     Drained,
-    #[error("stopped")]
+    #[error("told to stop at once; the hub reassigns any unfinished shards")]
     Stopped,
     #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
     Undelivered,
-    #[error("the agent is no longer enrolled; enrol it again")]
+    #[error("the hub does not know this agent; it forgets agents that have been offline for days")]
     Unknown,
     #[error("the hub permanently removed this agent: {0}")]
     Removed(String),
@@ -62,11 +63,16 @@ pub struct AgentHandle {
     orders: watch::Sender<Order>,
     phase: watch::Receiver<Phase>,
     task: JoinHandle<()>,
+    counts: Arc<Mutex<ShardCounts>>,
 }
 
 impl AgentHandle {
     pub fn agent_id(&self) -> AgentId {
         self.agent
+    }
+
+    pub(crate) fn shard_counts(&self) -> ShardCounts {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the agent is connected.
@@ -119,6 +125,8 @@ struct LocalHost {
     work: Work,
     stored: Stored,
     folder: PathBuf,
+    /// The address that the agent last dialled.
+    hub: String,
     phase: watch::Sender<Phase>,
 }
 
@@ -157,6 +165,7 @@ impl Host for LocalHost {
     }
 
     fn connected(&mut self, hubs: &[HubAddress]) {
+        tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
         self.work.running_file.forget_previous();
         self.hubs_changed(hubs);
         self.phase.send_replace(Phase::Ready);
@@ -191,15 +200,19 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
     let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
     let capabilities = capabilities::detect(&config);
     let work = Work::new(&config, capabilities.resources(slots), running_file, fleet.pool(), Arc::new(blobs));
-    let host = LocalHost { work, stored, folder: config.data, phase: phase_sender };
+    let memory_mib = config.memory_bytes >> 20;
+    tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
+    let counts = work.counts.clone();
+    let host = LocalHost { work, stored, folder: config.data, hub: String::new(), phase: phase_sender };
     let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
-    AgentHandle { agent, orders, phase, task }
+    AgentHandle { agent, orders, phase, task, counts }
 }
 
 async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {
     let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
     agent.host.save_chain(agent.machine.chain());
-    tracing::info!(agent = %agent.host.stored.agent, %reason, "agent stopped");
+    let ShardCounts { completed, failed, .. } = *agent.host.work.counts.lock().unwrap_or_else(PoisonError::into_inner);
+    tracing::info!(agent = %agent.host.stored.agent, completed, failed, "stopped: {reason}");
     drop(agent.host.work);
     agent.host.phase.send_replace(Phase::Ended(reason));
 }
@@ -210,6 +223,7 @@ async fn serve_sessions(
     order: &mut watch::Receiver<Order>,
 ) -> Stopped {
     let mut pause = PAUSE_MIN;
+    let mut outages = OutageLog::default();
     let mut next = rand::random_range(0..agent.host.stored.hubs.len());
     let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
     loop {
@@ -224,6 +238,7 @@ async fn serve_sessions(
             Order::Drain | Order::Run => {}
         }
         let hub = agent.host.stored.hubs[next % agent.host.stored.hubs.len()].clone();
+        agent.host.hub.clone_from(&hub.address);
         let dialled = tokio::select! {
             biased;
             Ok(()) = order.changed() => continue,
@@ -234,7 +249,7 @@ async fn serve_sessions(
                 connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
                 session::run(&connection, agent, order).await
             }
-            Err(error) => End::Unreached(error.to_string()),
+            Err(error) => End::Unreached(with_causes(&error)),
         };
         if end.was_up() {
             unreached_since = Instant::now();
@@ -252,7 +267,7 @@ async fn serve_sessions(
             End::Closed { code: CloseCode::Rejoin, .. } => {}
             _ => next += 1,
         }
-        tracing::debug!(agent = %agent.host.stored.agent, hub = hub.address, %end, "session ended; reconnecting");
+        outages.session_ended(agent.host.stored.agent, &hub.address, &end);
         // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
         pause = (pause * 2).min(PAUSE_MAX);

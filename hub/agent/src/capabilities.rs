@@ -32,6 +32,7 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
     let sorted = |names: Vec<String>| BTreeSet::from_iter(names).into_iter().collect();
     let isolation = runner::sandbox(&std::env::temp_dir()).map(|sandbox| sandbox.isolation().name().into());
     Capabilities {
+        host: config.host.clone(),
         cpu_class: cpu_class().into(),
         gpu: config.gpu.clone(),
         mem_bytes: config.memory_bytes,

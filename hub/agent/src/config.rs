@@ -10,6 +10,8 @@ use std::time::Duration;
 pub struct AgentConfig {
     /// The data directory, created by [`crate::Fleet::enrol`].
     pub data: PathBuf,
+    /// The name under which operators see this machine.
+    pub host: String,
     /// Cores to offer; at least 1. Most shards take one.
     pub slots: u32,
     /// Memory to offer.
@@ -35,6 +37,7 @@ impl AgentConfig {
     pub fn new(data: impl Into<PathBuf>) -> Self {
         let data = data.into();
         AgentConfig {
+            host: machine::host_name(),
             slots: machine::cores(),
             memory_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&data),

@@ -6,7 +6,7 @@ use forge_protocol::{ChainFault, CloseCode};
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
-    #[error("could not establish a session: {0}")]
+    #[error("{0}")]
     Unreached(String),
     #[error("the hub closed the connection: {}", .code.phrase())]
     Closed { code: CloseCode, was_up: bool },

@@ -1,5 +1,7 @@
-//! Enrolment: exchanges a one-time token for an agent identity.
+//! Enrolment: exchanges a token for an agent identity.
 
+use crate::activity::{OutageLog, with_causes};
+use crate::agent::{PAUSE_MAX, PAUSE_MIN};
 use crate::disk::private_folder;
 use crate::fleet::{DialError, Fleet};
 use crate::store::{KEY_FILE, StoreError, Stored};
@@ -34,7 +36,7 @@ pub enum EnrolError {
     NodeToken,
     #[error("{folder} already belongs to {agent}; choose another directory")]
     Enrolled { folder: PathBuf, agent: AgentId },
-    #[error("the hub rejected the token: {}", .0.code())]
+    #[error("the hub did not enrol the agent: {}", .0.explanation())]
     Rejected(EnrolRejection),
     #[error("no hub is reachable")]
     Unreachable(#[source] DialError),
@@ -80,10 +82,7 @@ impl Fleet {
         private_folder(data).map_err(|source| EnrolError::Folder { path: data.into(), source })?;
         let path = data.join(KEY_FILE);
         let is_new_key = !path.exists();
-        if is_new_key {
-            Identity::generate().save(&path)?;
-        }
-        let key = Identity::load(&path)?;
+        let key = load_or_generate_key(&path)?;
         let mut may_be_enrolled = false;
         let request = AgentToHub::Enrol { secret: token.secret };
         let response = try_hubs(self, &key, &request, &token.hubs, &mut may_be_enrolled).await;
@@ -94,12 +93,59 @@ impl Fleet {
                 let _ = fs::remove_dir(data);
             }
         }
-        let response = response?;
-        let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
-        let hubs = if hubs.is_empty() { token.hubs } else { hubs };
-        Stored { agent, provider, cluster, hubs, position: 0, chain: signing::START }.save(data)?;
-        Ok(Enrolled { agent, provider })
+        save(response?, token.hubs, data)
     }
+
+    /// Enrols the key in the existing directory `data`, trying until a hub accepts or rejects the token. An agent that
+    /// the directory belonged to is replaced.
+    ///
+    /// The key is always kept, so that repeating this after a crash does not use the token again.
+    pub(crate) async fn enrol_when_reachable(&self, token: &Token, data: &Path) -> Result<(), EnrolError> {
+        let key = load_or_generate_key(&data.join(KEY_FILE))?;
+        let earlier = Stored::load(data).ok();
+        // The nodes may have changed since the token was created.
+        let mut hubs = token.hubs.clone();
+        hubs.extend(earlier.iter().flat_map(|stored| &stored.hubs).filter(|hub| !token.hubs.contains(hub)).cloned());
+        let request = AgentToHub::Enrol { secret: token.secret };
+        let (mut outages, mut pause, mut next) = (OutageLog::default(), PAUSE_MIN, rand::random_range(0..hubs.len()));
+        tracing::info!(hub = %hubs[next].address, "enrolling");
+        let response = loop {
+            let hub = &hubs[next % hubs.len()];
+            let why = match try_hub(self, &key, &request, hub).await {
+                Ok(response) => break response,
+                Err(EnrolError::Unreachable(error)) => with_causes(&error),
+                Err(EnrolError::NoResponse { address }) => {
+                    format!("{address} accepted the connection but did not respond")
+                }
+                Err(EnrolError::Rejected(rejection @ EnrolRejection::Unavailable)) => rejection.explanation().into(),
+                Err(error) => return Err(error),
+            };
+            outages.cannot("enrol", &hub.address, &why);
+            // Full jitter, because a whole fleet may be waiting for the same hub.
+            tokio::time::sleep(rand::random_range(Duration::ZERO..pause)).await;
+            (pause, next) = ((pause * 2).min(PAUSE_MAX), next + 1);
+        };
+        if earlier.is_none_or(|earlier| earlier.agent != response.agent) {
+            let Enrolled { agent, provider } = save(response, hubs, data)?;
+            tracing::info!(%agent, %provider, "enrolled");
+        }
+        Ok(())
+    }
+}
+
+fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
+    if !path.exists() {
+        Identity::generate().save(path)?;
+    }
+    Identity::load(path)
+}
+
+/// Writes the state of a new agent. `dialled` stands in if the hub named no addresses.
+fn save(response: forge_protocol::Enrolled, dialled: Vec<HubAddress>, data: &Path) -> Result<Enrolled, EnrolError> {
+    let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
+    let hubs = if hubs.is_empty() { dialled } else { hubs };
+    Stored { agent, provider, cluster, hubs, position: 0, chain: signing::START }.save(data)?;
+    Ok(Enrolled { agent, provider })
 }
 
 /// Sends `request` to each hub in turn. Sets `may_be_enrolled` if a hub may have enrolled `key` without confirming it.

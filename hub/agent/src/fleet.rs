@@ -7,8 +7,8 @@ use crate::disk::private_folder;
 use crate::pool::Pool;
 use crate::store::{KEY_FILE, StoreError, Stored};
 use forge_network::{ConnectionSettings, Identity, IdentityError, LossTolerantConfig, TLS_NAME, bind_endpoint};
-use forge_protocol::HubAddress;
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, attempt_streams_max};
+use forge_protocol::{CloseCode, HubAddress};
 use quinn::{Connection, Endpoint, EndpointConfig};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -47,12 +47,25 @@ pub enum DialError {
     Socket(#[source] io::Error),
     #[error("cannot resolve {address}")]
     Resolve { address: String, source: io::Error },
-    #[error("{address} did not respond within {DIAL_DEADLINE:?}")]
+    #[error(
+        "{address} did not respond within {DIAL_DEADLINE:?}; check that the hub is running there and that no firewall \
+         blocks UDP to that port (agents connect with QUIC, so TCP access is not enough)"
+    )]
     Deadline { address: String },
     #[error("cannot connect to {address}")]
     Connect { address: String, source: quinn::ConnectError },
-    #[error("the connection to {address} failed")]
+    #[error("the connection to {address} failed{}", handshake_hint(.source))]
     Connection { address: String, source: quinn::ConnectionError },
+}
+
+/// Returns advice if this side rejected the hub in the TLS handshake. Source: RFC 9001, section 4.8.
+fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
+    match error {
+        quinn::ConnectionError::TransportError(error) if u64::from(error.code) >> 8 == 1 => {
+            " (check that the node there belongs to the cluster that issued the agent's token)"
+        }
+        _ => "",
+    }
 }
 
 /// The agents in a process. They share sockets and compute threads, which are created on demand.
@@ -143,6 +156,15 @@ impl Fleet {
         tokio::time::timeout(DIAL_DEADLINE, dial)
             .await
             .unwrap_or_else(|_| Err(DialError::Deadline { address: address() }))
+    }
+
+    /// Closes all connections, and waits until their hubs have been told.
+    pub(crate) async fn close(&self) {
+        let take = |slot: &Mutex<Option<Endpoint>>| slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        for endpoint in [take(&self.0.v4), take(&self.0.v6)].into_iter().flatten() {
+            endpoint.close(CloseCode::GoingAway.number().into(), CloseCode::GoingAway.phrase().as_bytes());
+            endpoint.wait_idle().await;
+        }
     }
 
     fn endpoint(&self, to: SocketAddr) -> io::Result<Endpoint> {

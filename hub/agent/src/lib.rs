@@ -5,10 +5,12 @@
 //! An agent only opens outgoing connections. The protocol logic for leases, results and signatures is in
 //! `forge_protocol::AgentSession`; this crate performs the I/O and runs the compute threads.
 
+mod activity;
 mod agent;
 pub mod blobs;
 pub mod capabilities;
 mod config;
+mod daemon;
 mod dishonest;
 mod disk;
 mod end;
@@ -29,6 +31,7 @@ mod work;
 
 pub use agent::{AgentHandle, Stopped};
 pub use config::AgentConfig;
+pub use daemon::{RunError, RunOptions};
 pub use enrol::{EnrolError, Enrolled};
 pub use executor::{Executor, Registry};
 pub use fleet::{DialError, Fleet, StartError};

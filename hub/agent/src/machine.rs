@@ -1,9 +1,19 @@
-//! The cores, memory and disk space that this process may use.
+//! This machine's name, and the cores, memory and disk space that this process may use.
 
 use crate::disk;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
+
+/// Returns the host name, or an empty string if it is unknown.
+pub fn host_name() -> String {
+    static NAME: LazyLock<String> = LazyLock::new(|| {
+        let uname = || Some(std::process::Command::new("uname").arg("-n").output().ok()?.stdout);
+        let bytes = fs::read("/proc/sys/kernel/hostname").ok().or_else(uname).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).trim().into()
+    });
+    NAME.clone()
+}
 
 /// Returns the number of cores, respecting the affinity mask and the cgroup's CPU quota.
 pub fn cores() -> u32 {

@@ -451,7 +451,6 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 frame::encode(&AgentToHub::Result { digest: *digest, bytes: bytes.clone() })
             }
             Some(AttemptOutcome::Failed { code, detail }) => {
-                tracing::warn!(%lease, code, detail, "shard failed");
                 frame::encode(&AgentToHub::Failed { code: code.clone(), detail: detail.clone() })
             }
             None => return,

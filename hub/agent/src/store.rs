@@ -15,7 +15,9 @@ const FILE: &str = "agent.toml";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("{path} does not contain an enrolled agent; run `forge agent enrol TOKEN --data {path}` first")]
+    #[error(
+        "{path} does not contain an enrolled agent; pass a token to `forge agent run`, or run `forge agent enrol TOKEN --data {path}` first"
+    )]
     NotEnrolled { path: PathBuf },
     #[error("cannot read or write {path}")]
     Io { path: PathBuf, source: io::Error },

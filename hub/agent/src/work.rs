@@ -1,5 +1,6 @@
 //! One agent's queued and running shards.
 
+use crate::activity::{FailureLog, ShardCounts};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::config::AgentConfig;
 use crate::executor::{Checkpoints, Registry, ShardHost};
@@ -11,7 +12,7 @@ use forge_kernels::host::Stop;
 use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::{Assign, AttemptOutcome, RunQueue};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -29,6 +30,9 @@ pub(crate) struct Work {
     reports: mpsc::Receiver<ShardEvent>,
     blobs: Arc<Blobs>,
     checkpoint_interval: Duration,
+    /// Shared with the agent's handle.
+    pub counts: Arc<Mutex<ShardCounts>>,
+    failures: FailureLog,
 }
 
 impl Work {
@@ -51,11 +55,30 @@ impl Work {
             reports,
             blobs,
             checkpoint_interval: config.checkpoint_interval,
+            counts: Arc::default(),
+            failures: FailureLog::default(),
         }
     }
 
     /// Accepts a shard. Returns its outcome if it finished immediately.
     pub(crate) fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        let lease = assign.lease;
+        self.accept(assign).inspect(|outcome| self.record(lease, outcome))
+    }
+
+    fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
+        self.failures.record(lease, outcome);
+        match outcome {
+            AttemptOutcome::Result { .. } => self.count(|counts| counts.completed += 1),
+            AttemptOutcome::Failed { .. } => self.count(|counts| counts.failed += 1),
+        }
+    }
+
+    fn count(&self, change: impl FnOnce(&mut ShardCounts)) {
+        change(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn accept(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
@@ -84,14 +107,16 @@ impl Work {
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {
             let report = self.reports.recv().await.expect("`self` holds a sender");
-            let ShardEvent::Ended(lease, _) = report else { return report };
+            let ShardEvent::Ended(lease, ref outcome) = report else { return report };
             let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
             self.queue.finish(lease);
             self.start_waiting();
             self.running_file.remove(lease);
             if !is_cancelled {
+                self.record(lease, outcome);
                 return report;
             }
+            self.count(|counts| counts.cancelled += 1);
         }
     }
 
@@ -122,6 +147,7 @@ impl Work {
                 reports: self.report_sender.clone(),
             });
         }
+        self.count(|counts| counts.running = self.running.len() as u64);
     }
 }
 

@@ -1,11 +1,11 @@
-//! Agents, their providers and one-time tokens.
+//! Agents, their providers and tokens.
 
 use crate::explain::Explanation;
 use crate::resources::{Reserved, Resources};
 use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::agents::Agent as AgentRecord;
+use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentRecord};
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
 use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 pub use forge_event::{TrustLevel, TrustReason};
-pub use forge_projections::agents::AgentState;
+pub use forge_projections::agents::{AgentState, EnrolmentState};
 
 /// The measured speed of one CPU class on one job kind.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -63,6 +63,13 @@ pub struct TrustLevelChange {
     pub proven_wrong_index: Option<u64>,
 }
 
+/// An operator's order to give an agent no new work. It lasts until it is lifted.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Drain {
+    pub since: String,
+    pub reason: Option<String>,
+}
+
 /// A machine that computes shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Agent {
@@ -70,8 +77,15 @@ pub struct Agent {
     pub id: String,
     pub provider: String,
     pub anchor: bool,
+    /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
+    #[schema(example = "node17")]
+    pub host: String,
+    /// ID of the token with which it enrolled.
+    pub enrolment: String,
     #[schema(value_type = schema::AgentState)]
     pub state: AgentState,
+    /// Null unless an operator has drained the agent. An agent that is only shutting down has none.
+    pub drain: Option<Drain>,
     #[schema(value_type = schema::TrustLevel)]
     pub trust_level: TrustLevel,
     /// Null if the trust level has never changed.
@@ -110,6 +124,7 @@ pub struct Agent {
     /// speculative attempts on other agents.
     pub slow: bool,
     pub rtt_ms: f64,
+    /// The share of its cores that are running shards, to within about a quarter. 0 while it is idle or offline.
     pub load_permille: u16,
     pub reliability_permille: u16,
     pub accepted: u64,
@@ -137,7 +152,13 @@ impl Agent {
             id: id.to_string(),
             provider: agent.provider.to_string(),
             anchor: agent.anchor,
+            host: capabilities.host.clone(),
+            enrolment: agent.enrolment.to_string(),
             state: world.agent_state(id),
+            drain: agent
+                .drain
+                .as_ref()
+                .map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),
             trust_level: reputation.trust_level,
             trust_level_change,
             confirmed: reputation.confirmed_count,
@@ -158,7 +179,7 @@ impl Agent {
             slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
             slow: worker.is_slow(),
             rtt_ms: f64::from(worker.latency_us) / 1000.0,
-            load_permille: worker.load_permille,
+            load_permille: if agent.session.is_some() && worker.leases > 0 { worker.load_permille } else { 0 },
             reliability_permille: worker.reliability_permille,
             accepted: worker.accepted_count,
             failed: worker.failed_count,
@@ -187,6 +208,11 @@ impl Agent {
 
     pub fn reserved_scratch(&self) -> Reserved {
         Reserved::Bytes(self.reserved.scratch_bytes, self.capacity.scratch_bytes)
+    }
+
+    /// Formats the load as a percentage, or returns `None` if the agent is offline.
+    pub fn load(&self) -> Option<String> {
+        self.node.as_ref().map(|_| format!("{}%", self.load_permille / 10))
     }
 
     /// Lists the kinds of job that the agent accepts.
@@ -263,7 +289,7 @@ impl Provider {
     }
 }
 
-/// A one-time token that enrols an agent.
+/// A token that enrols one agent or, if it is reusable, many.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Enrolment {
     /// Log index of the event that created the token.
@@ -271,9 +297,39 @@ pub struct Enrolment {
     /// Returned only once: a replayed request omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    pub name: Option<String>,
     pub provider: String,
     pub anchor: bool,
-    pub expires_at: String,
+    #[schema(value_type = schema::EnrolmentState)]
+    pub state: EnrolmentState,
+    /// Number of agents that have enrolled with it.
+    pub uses: u64,
+    /// Null if any number of agents may enrol.
+    pub max_uses: Option<u32>,
+    /// Null if it does not expire.
+    pub expires_at: Option<String>,
+}
+
+impl Enrolment {
+    /// Describes a token at time `now`, without its secret.
+    pub fn of(id: EventIndex, enrolment: &EnrolmentRecord, now: Timestamp) -> Enrolment {
+        Enrolment {
+            id: id.to_string(),
+            token: None,
+            name: enrolment.name.clone(),
+            provider: enrolment.provider.to_string(),
+            anchor: enrolment.anchor,
+            state: enrolment.state(now),
+            uses: enrolment.use_count,
+            max_uses: enrolment.uses_max,
+            expires_at: enrolment.expires_at.map(|at| at.to_string()),
+        }
+    }
+
+    /// Formats its uses, such as `3 of 100`.
+    pub fn usage(&self) -> String {
+        self.max_uses.map_or_else(|| self.uses.to_string(), |max| format!("{} of {max}", self.uses))
+    }
 }
 
 /// A one-time token that lets a node join the cluster.

@@ -87,11 +87,11 @@ codes! {
         "The API key is valid but lacks the scope named in `detail`. Ask an administrator for a key with that scope."
         "this request requires the scope jobs:write; key k12 has jobs:read";
     EnrolmentSpent "enrolment-spent" 403 no "Enrolment token already used"
-        "An enrolment token is valid for a single agent. Create a new one with `forge agents invite`."
+        "The token has enrolled as many agents as it allows. Create a new one with `forge agents invite`, and add `--reusable` for a fleet."
         "the enrolment token has already been used; request a new one";
     TokenUnknown "token-unknown" 403 no "Expired or unknown token"
-        "One-time tokens expire. Create a new one with `forge agents invite` or `forge cluster add`."
-        "the token is expired or unknown; request a new one";
+        "The token has expired, was revoked, or belongs to another cluster. Create a new one with `forge agents invite` or `forge cluster add`."
+        "the token is expired, revoked or unknown; request a new one";
     NotFound "not-found" 404 no "Not found"
         "The object does not exist, or it belongs to a project that this key cannot access. The two cases are deliberately indistinguishable."
         "job j1842 not found";

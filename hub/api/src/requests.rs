@@ -168,19 +168,36 @@ pub fn provider(body: &Value) -> Validated<ProviderCreated> {
 request! {
     /// Body of `POST /v1/agents/enrolments`.
     pub struct EnrolmentRequest {
-        /// The provider that owns the agent.
+        /// The provider that owns the agents.
         provider: String = required(id::<ProviderId>("a provider ID", "v12")),
-        /// Lifetime of the token.
-        ttl: Option<String> = with_default(token_ttl(), "15m"),
+        /// Display name.
+        name: Option<String> = optional(line("slurm")),
+        /// Let any number of agents enrol with the token, until it is revoked.
+        reusable: Option<bool> = with_default(Type::Boolean, false),
+        /// Let at most this many agents enrol with the token. A number above 1 makes it reusable.
+        max_uses: Option<u32> = optional(Type::Integer(1..=u32::MAX.into())),
+        /// Lifetime of the token. By default that is 15 minutes, or unlimited if it is reusable.
+        ttl: Option<String> = optional(formats::ttl::<1000, { 365 * 86_400_000 }>("a duration between 1s and 365d")),
         /// Enrol the agent as an anchor: a machine run by the operator, whose results are assumed to be correct.
         anchor: Option<bool> = with_default(Type::Boolean, false),
     }
 }
 
-/// Returns the provider, the anchor flag and the token's lifetime.
-pub fn enrolment(body: &Value) -> Validated<(ProviderId, bool, DurationMs)> {
-    let EnrolmentRequest { provider, ttl, anchor } = Request::read(body)?;
-    Ok((valid(&provider), filled(anchor), valid_duration(&filled(ttl))))
+/// Returns the fact for a token that is created at `now`.
+pub fn enrolment(body: &Value, now: Timestamp, token_digest: Digest) -> Validated<EnrolmentCreated> {
+    const SINGLE_USE_TTL: DurationMs = DurationMs(900_000);
+    let EnrolmentRequest { provider, name, reusable, max_uses, ttl, anchor } = Request::read(body)?;
+    let uses_max = max_uses.or((!filled(reusable)).then_some(1));
+    let ttl = ttl.as_deref().map(valid_duration).or((uses_max == Some(1)).then_some(SINGLE_USE_TTL));
+    let expires_at = ttl.map(|ttl| now.after(ttl));
+    Ok(EnrolmentCreated {
+        provider: valid(&provider),
+        anchor: filled(anchor),
+        name,
+        expires_at,
+        uses_max,
+        token_digest,
+    })
 }
 
 request! {
@@ -279,9 +296,15 @@ mod tests {
     }
 
     #[test]
-    fn token_lifetime_defaults_to_15_minutes() {
-        assert_eq!(enrolment(&json!({"provider": "v12"})), Ok((ProviderId(12), false, DurationMs(900_000))));
-        assert!(enrolment(&json!({"provider": "v12", "ttl": "400d"})).is_err());
+    fn only_single_use_tokens_expire_by_default() {
+        let limits = |body| enrolment(&body, Timestamp(0), Digest::default()).map(|e| (e.uses_max, e.expires_at));
+        assert_eq!(limits(json!({"provider": "v12"})), Ok((Some(1), Some(Timestamp(900_000)))));
+        assert_eq!(limits(json!({"provider": "v12", "reusable": true})), Ok((None, None)));
+        assert_eq!(
+            limits(json!({"provider": "v12", "max_uses": 5, "ttl": "1s"})),
+            Ok((Some(5), Some(Timestamp(1000))))
+        );
+        assert!(limits(json!({"provider": "v12", "ttl": "400d"})).is_err());
         assert!(invite(&json!({})).is_ok());
     }
 }

@@ -25,6 +25,7 @@ macro_rules! enum_schemas {
 
 enum_schemas! {
     AgentState in forge_projections::agents: "Whether an agent is connected and accepting work.";
+    EnrolmentState in forge_projections::agents: "Whether an enrolment token can be used, and if not, why.";
     JobState in forge_projections::jobs: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
     Reason in forge_projections::explain: "Why a job, shard or agent is in its current state.";
     Role in forge_event: "The purpose of an attempt.";

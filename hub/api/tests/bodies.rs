@@ -175,9 +175,13 @@ fn small_bodies_match_golden_files() {
     let enrolment = agent::Enrolment {
         id: "18".into(),
         token: Some("…".into()),
+        name: Some("slurm".into()),
         provider: "v12".into(),
         anchor: false,
-        expires_at: Timestamp(0).to_string(),
+        state: agent::EnrolmentState::Active,
+        uses: 0,
+        max_uses: Some(500),
+        expires_at: Some(Timestamp(0).to_string()),
     };
     golden("enrolment", &value_of(&enrolment));
     let page = page::Page { data: vec!["x"], next_page_token: Some(page::token("filters", 7)), as_of_index: 9 };

@@ -22,13 +22,13 @@ pub const JOB: Resource = Resource { name: "job", letter: 'j', name_filter: Some
 pub const PROJECT: Resource = Resource { name: "project", letter: 'p', name_filter: Some("name") };
 pub const PROVIDER: Resource = Resource { name: "provider", letter: 'v', name_filter: Some("name") };
 pub const KEY: Resource = Resource { name: "key", letter: 'k', name_filter: Some("label") };
-pub const AGENT: Resource = Resource { name: "agent", letter: 'a', name_filter: None };
+pub const AGENT: Resource = Resource { name: "agent", letter: 'a', name_filter: Some("host") };
 
 /// The fields that the objects of all resources have in common.
 #[derive(Deserialize)]
 struct Named {
     id: String,
-    #[serde(alias = "label")]
+    #[serde(alias = "label", alias = "host")]
     name: Option<String>,
 }
 
@@ -53,7 +53,8 @@ impl Resource {
         // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
         let count = if is_job { 1 } else { CANDIDATES_MAX };
         let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
-        if found.is_empty() {
+        // `node1` must never mean `node17`.
+        if found.is_empty() && name != AGENT.name {
             // Only jobs support a prefix filter. The other lists are short enough to search locally.
             let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
             found = newest("name_prefix", is_job.then_some(text), count).await?;

@@ -1,5 +1,8 @@
 //! Black-box tests that drive the binary as a script would: exit codes, output, and the cluster lifecycle.
 
+#[path = "cli/fleet.rs"]
+mod fleet;
+
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;

@@ -282,7 +282,12 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the hub rejects the request.
     pub async fn agent_token(&self, provider: &str, is_anchor: bool) -> Result<String> {
-        let request = EnrolmentRequest { provider: provider.into(), ttl: Some("1h".into()), anchor: Some(is_anchor) };
+        let request = EnrolmentRequest {
+            provider: provider.into(),
+            ttl: Some("1h".into()),
+            anchor: Some(is_anchor),
+            ..Default::default()
+        };
         let enrolment: Enrolment = self.client()?.post_as("/v1/agents/enrolments", &request).await?;
         enrolment.token.context("the hub returned no token")
     }

@@ -226,9 +226,9 @@ pub struct Enrolled {
 /// Why an enrolment or key replacement was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum EnrolRejection {
-    /// The token has already been used.
+    /// The token has been used as often as it allows.
     Spent,
-    /// The token expired or never existed.
+    /// The token expired, was revoked or never existed.
     Unknown,
     /// The cluster has no leader. The token is still valid, so try again.
     Unavailable,
@@ -238,6 +238,8 @@ pub enum EnrolRejection {
     Connected,
     /// The agent does not exist, was removed, or did not sign the new key.
     NotSigned,
+    /// The provider has as many agents as reusable tokens may enrol.
+    TooManyAgents,
 }
 
 impl EnrolRejection {
@@ -250,6 +252,22 @@ impl EnrolRejection {
             EnrolRejection::KeyInUse => "key-in-use",
             EnrolRejection::Connected => "agent-connected",
             EnrolRejection::NotSigned => "key-not-signed",
+            EnrolRejection::TooManyAgents => "quota-exceeded",
+        }
+    }
+
+    /// Says what is wrong and, where the reader can act, what to do.
+    pub fn explanation(self) -> &'static str {
+        match self {
+            EnrolRejection::Spent => "the token has enrolled as many agents as it allows; ask for a new one",
+            EnrolRejection::Unknown => "the token is expired, revoked or unknown; ask for a new one",
+            EnrolRejection::Unavailable => "the cluster has no leader or is overloaded",
+            EnrolRejection::KeyInUse => "the key belongs to another agent",
+            EnrolRejection::Connected => "the agent is connected or has unsigned results",
+            EnrolRejection::NotSigned => "the agent is unknown or removed, or did not sign the new key",
+            EnrolRejection::TooManyAgents => {
+                "the provider has too many agents, counting offline ones; use a token of another provider"
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One-time tokens for agents and nodes, containing hub addresses, their public keys and a secret.
+//! Tokens for agents and nodes, containing hub addresses, their public keys and a secret.
 //!
 //! ```text
 //! "fa_" (agent) or "fn_" (node), then base64url without padding of:
@@ -38,7 +38,7 @@ impl TokenKind {
     }
 }
 
-/// A one-time token. The secret is redacted in debug output.
+/// An enrolment or join token. The secret is redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub kind: TokenKind,

@@ -14,6 +14,7 @@ fn hubs() -> Vec<HubAddress> {
 
 fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
     let capabilities = Capabilities {
+        host: "node17".into(),
         cpu_class: "avx2".into(),
         gpu: None,
         mem_bytes: 1 << 34,

@@ -1,4 +1,4 @@
-//! Enrolment: an agent exchanges a one-time token for an agent id, or rotates its key.
+//! Enrolment: an agent exchanges a token for an agent id, or rotates its key.
 
 use super::listener::close;
 use crate::handle::Hub;
@@ -85,7 +85,9 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
 
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let token = agent_token_digest(secret);
-    let is_known = || hub.read(|w| w.agents.enrolment_with_token(&token).is_some());
+    let is_known = || {
+        hub.read(|w| w.agents.enrolments().with_token(&token).is_some() || super::agent_of(w, &public_key).is_some())
+    };
     // Reject unknown tokens here, so that they never reach the sequencer.
     if !is_known() {
         match hub.barrier_for_unknown_key().await {
@@ -94,25 +96,32 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
             Ok(_) => {}
         }
     }
-    let command = Command::Enrol { token, public_key };
-    let rejection = match hub.command(command).await {
-        Ok(committed) => match enrolled(hub, AgentId::from_event(committed.index), committed.index).await {
-            Some(enrolled) => return HubToAgent::Enrolled(enrolled),
-            None => EnrolRejection::Unavailable,
-        },
-        // An agent that missed the response retries with the same key and gets the same response.
-        Err(CommandError::Rejected(Rejection::EnrolmentSpent)) => match enrolled_before(hub, &public_key).await {
-            Some(enrolled) => return HubToAgent::Enrolled(enrolled),
-            None => EnrolRejection::Spent,
-        },
-        Err(CommandError::Rejected(Rejection::TokenUnknown)) => EnrolRejection::Unknown,
+    let enrolled = match hub.command(Command::Enrol { token, public_key }).await {
+        Ok(committed) => enrolled(hub, AgentId::from_event(committed.index), committed.index).await,
         Err(CommandError::Rejected(rejection)) => {
+            let Ok(index) = hub.barrier().await else { return HubToAgent::EnrolRejected(EnrolRejection::Unavailable) };
+            // An agent that missed the response retries with the same key and gets the same response, whatever has
+            // become of the token.
+            match hub.read(|w| super::agent_of(w, &public_key)) {
+                Some(agent) => enrolled(hub, agent, index).await,
+                None => return HubToAgent::EnrolRejected(enrol_rejection(&rejection)),
+            }
+        }
+        Err(_) => None,
+    };
+    enrolled.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled)
+}
+
+fn enrol_rejection(rejection: &Rejection) -> EnrolRejection {
+    match rejection {
+        Rejection::EnrolmentSpent => EnrolRejection::Spent,
+        Rejection::TokenUnknown => EnrolRejection::Unknown,
+        Rejection::QuotaExceeded { .. } => EnrolRejection::TooManyAgents,
+        _ => {
             tracing::warn!(%rejection, "enrolment rejected");
             EnrolRejection::KeyInUse
         }
-        Err(_) => EnrolRejection::Unavailable,
-    };
-    HubToAgent::EnrolRejected(rejection)
+    }
 }
 
 async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {

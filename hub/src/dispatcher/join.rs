@@ -87,7 +87,7 @@ pub(super) async fn join<C: Connection>(
 
 /// Strips control characters from agent-supplied strings, which end up in users' terminals.
 fn capabilities(mut reported: Capabilities) -> Capabilities {
-    let texts = [&mut reported.cpu_class, &mut reported.region]
+    let texts = [&mut reported.host, &mut reported.cpu_class, &mut reported.region]
         .into_iter()
         .chain(&mut reported.gpu)
         .chain(&mut reported.software)

@@ -412,7 +412,7 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
     match command {
         Command::Fact(fact) => Ok(fact),
         Command::Enrol { token, public_key } => {
-            let (index, enrolment) = head.agents.enrolment_with_token(&token).ok_or(Rejection::TokenUnknown)?;
+            let (index, enrolment) = head.agents.enrolments().with_token(&token).ok_or(Rejection::TokenUnknown)?;
             let (provider, anchor) = (enrolment.provider, enrolment.anchor);
             Ok(AgentEnrolled { provider, anchor, public_key, enrolment: index }.into())
         }

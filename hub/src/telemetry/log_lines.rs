@@ -89,6 +89,14 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
 
 fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
+        Event::EnrolmentCreated(e) if e.uses_max != Some(1) => {
+            line!(info, index, "reusable enrolment token created", provider = %e.provider, name = e.name, key);
+        }
+        Event::EnrolmentRevoked(e) => line!(info, index, "enrolment token revoked", token = %e.enrolment, key),
+        Event::AgentDrained(e) => line!(info, index, "agent drained", agent = %e.agent, reason = e.reason, key),
+        Event::AgentUndrained(e) => line!(info, index, "agent drain lifted", agent = %e.agent, key),
+        Event::AgentForgotten(e) => line!(info, index, "agent forgotten after a long absence", agent = %e.agent),
+        Event::ProviderSuspended(e) => line!(warn, index, "provider suspended", provider = %e.provider),
         Event::AgentEnrolled(e) => {
             let agent = AgentId::from_event(index);
             line!(info, index, "agent enrolled", %agent, provider = %e.provider, anchor = e.anchor);

@@ -17,8 +17,31 @@ pub struct ProviderCreated {
 pub struct EnrolmentCreated {
     pub provider: ProviderId,
     pub anchor: bool,
-    pub expires_at: Timestamp,
+    pub name: Option<String>,
+    pub expires_at: Option<Timestamp>,
+    /// The number of agents that may enrol with the token, or `None` for any number.
+    pub uses_max: Option<u32>,
     pub token_digest: Digest,
+}
+
+impl EnrolmentCreated {
+    /// Describes an unnamed token for one agent.
+    pub fn single_use(provider: ProviderId, anchor: bool, expires_at: Timestamp, token_digest: Digest) -> Self {
+        EnrolmentCreated { provider, anchor, name: None, expires_at: Some(expires_at), uses_max: Some(1), token_digest }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct EnrolmentRevoked {
+    /// The token's `enrolment.created` event.
+    pub enrolment: EventIndex,
+}
+
+/// A token that no longer works leaves the state.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct EnrolmentForgotten {
+    /// The token's `enrolment.created` event.
+    pub enrolment: EventIndex,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -46,6 +69,8 @@ pub struct AgentKeyReplaced {
 /// The hardware and software that an agent offers.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Capabilities {
+    /// The machine's host name, as the agent reports it. It is only displayed, and need not be unique.
+    pub host: String,
     /// `sse2`, `avx2`, `avx512` or `neon`.
     pub cpu_class: String,
     pub gpu: Option<String>,
@@ -79,10 +104,35 @@ pub struct AgentJoined {
     pub crashed: Vec<LeaseId>,
 }
 
+/// The agent is shutting down, and wants no more work in this session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentDraining {
     pub agent: AgentId,
     pub epoch: Epoch,
+}
+
+/// An operator has drained the agent. It gets no work, in any session, until [`AgentUndrained`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentDrained {
+    pub agent: AgentId,
+    pub reason: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentUndrained {
+    pub agent: AgentId,
+}
+
+/// An agent that has long been offline leaves the state. Its machine has to enrol again.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentForgotten {
+    pub agent: AgentId,
+}
+
+/// Too many of a provider's agents have been proven wrong. Any of its agents that connects from now on is suspended.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProviderSuspended {
+    pub provider: ProviderId,
 }
 
 named! {

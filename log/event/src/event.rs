@@ -91,11 +91,16 @@ events! {
 
     ProviderCreated Fact(AgentsAdmin) "provider.created",
     EnrolmentCreated Fact(AgentsAdmin) "enrolment.created",
+    EnrolmentRevoked Fact(AgentsAdmin) "enrolment.revoked",
+    EnrolmentForgotten Decision "enrolment.forgotten",
     AgentEnrolled Fact "agent.enrolled",
     AgentKeyReplaced Fact "agent.key_replaced" boxed,
     AgentJoined Fact "agent.joined" boxed,
-    AgentDraining Fact(AgentsAdmin) "agent.draining",
+    AgentDraining Fact "agent.draining",
+    AgentDrained Fact(AgentsAdmin) "agent.drained",
+    AgentUndrained Fact(AgentsAdmin) "agent.undrained",
     AgentLost Fact "agent.lost",
+    AgentForgotten Decision "agent.forgotten",
     AgentsObserved Fact "agents.observed",
 
     JobSubmitted Fact(JobsWrite) "job.submitted" boxed,
@@ -134,6 +139,7 @@ events! {
     AgentQuarantined Decision "agent.quarantined",
     AgentReleased Decision "agent.released",
     AgentRemoved Decision "agent.removed",
+    ProviderSuspended Decision "provider.suspended",
     StagesCompared Decision "stages.compared" (job),
     ShardSkipped Decision "shard.skipped" (job),
 

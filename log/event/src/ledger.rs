@@ -112,6 +112,7 @@ named! {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditPosted {
     pub agent: AgentId,
+    pub provider: ProviderId,
     pub amount: Credits,
     pub reason: PostReason,
 }
@@ -121,6 +122,7 @@ pub struct CreditPosted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditForfeited {
     pub agent: AgentId,
+    pub provider: ProviderId,
     pub project: ProjectId,
     pub amount: Credits,
 }
@@ -131,6 +133,7 @@ pub struct CreditForfeited {
 pub struct CreditShared {
     pub job: JobId,
     pub agent: AgentId,
+    pub provider: ProviderId,
     pub amount: Credits,
 }
 

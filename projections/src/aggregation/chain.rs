@@ -230,6 +230,11 @@ impl ResultChains {
         signed
     }
 
+    /// Drops the chain of an agent that has no accepted results left to sign.
+    pub(crate) fn forget(&mut self, agent: AgentId) {
+        self.chains.remove(&agent);
+    }
+
     /// Recomputes an agent's deadline. Call it after voiding results.
     pub(crate) fn refresh_deadline(&mut self, agent: AgentId) {
         let deadline = self[agent].accepted().map(|(_, result)| result.deadline).min();

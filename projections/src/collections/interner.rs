@@ -31,6 +31,10 @@ impl<T: PartialEq> Interner<T> {
         self.0[number as usize].1 -= 1;
     }
 
+    pub fn any_referenced(&self) -> bool {
+        self.0.iter().any(|(_, references)| *references > 0)
+    }
+
     pub fn len(&self) -> u32 {
         self.0.len() as u32
     }

@@ -109,12 +109,20 @@ impl Explainer<'_> {
             return Why::new(Reason::Offline, lost.index, headline);
         };
         if session.draining {
-            let headline = match worker.leases {
-                0 => "The agent is drained and can be stopped; restart it to receive work again".into(),
+            let state = match worker.leases {
+                0 => "The agent is drained and can be stopped".into(),
                 1 => "The agent is draining and still holds 1 lease".into(),
                 count => format!("The agent is draining and still holds {count} leases"),
             };
-            return Why::new(Reason::Draining, None, headline);
+            let cause = match &agent.drain {
+                Some(drain) => {
+                    let reason = drain.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+                    format!("An operator drained it{reason}; `forge agents undrain {id}` lifts the drain")
+                }
+                None => "It is shutting down".into(),
+            };
+            let since = agent.drain.as_ref().map(|drain| drain.index);
+            return Why::new(Reason::Draining, since, format!("{state}. {cause}"));
         }
         if worker.free_leases() == 0 {
             if let Some(why) = self.why_limited_agent(id) {

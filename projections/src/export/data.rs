@@ -57,7 +57,7 @@ impl Context<'_> {
         let entries = self
             .meta
             .map(|meta| meta.entries.clone())
-            .or_else(|| self.world.ledger.entries_of(self.event, &self.world.jobs, &self.world.agents));
+            .or_else(|| self.world.ledger.entries_of(self.event, &self.world.jobs));
         let entries = entries.into_iter().flatten();
         entries
             .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
@@ -143,7 +143,12 @@ event_data! { |e, cx|
     }
 
     ProviderCreated "provider.created" { name: String }
-    EnrolmentCreated "enrolment.created" { provider: String, anchor: bool, expires_at: String, token_digest: Digest }
+    EnrolmentCreated "enrolment.created" {
+        provider: String, anchor: bool, name: Option<String>, expires_at: Option<String>, uses_max: Option<u32>,
+        token_digest: Digest,
+    }
+    EnrolmentRevoked "enrolment.revoked" { enrolment: EventIndex }
+    EnrolmentForgotten "enrolment.forgotten" { enrolment: EventIndex }
     AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
     AgentKeyReplaced "agent.key_replaced" { replaces: String, public_key: String, signature: String }
     AgentJoined "agent.joined" {
@@ -151,6 +156,10 @@ event_data! { |e, cx|
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
     }
     AgentDraining "agent.draining" { epoch: Epoch }
+    AgentDrained "agent.drained" { agent: String, reason: Option<String> }
+    AgentUndrained "agent.undrained" { agent: String }
+    AgentForgotten "agent.forgotten" { agent: String }
+    ProviderSuspended "provider.suspended" { provider: String }
     AgentLost "agent.lost" { epoch: Epoch, reason: LostReason }
     AgentsObserved "agents.observed" {
         node: String,

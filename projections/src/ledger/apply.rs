@@ -3,7 +3,6 @@
 use super::account::Split;
 use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout, Settlement};
 use crate::adapter::ShardCosts;
-use crate::agents::Agents;
 use crate::cluster::Now;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
@@ -14,9 +13,9 @@ impl Ledger {
     ///
     /// # Panics
     /// If the entries do not sum to zero, or overdraw a verification budget or an account that must not be negative.
-    pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, agents: &Agents, now: Now) -> Vec<Entry> {
+    pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, now: Now) -> Vec<Entry> {
         let transfer = TransferId::from_event(now.index);
-        let mut entries = self.entries_of(event, jobs, agents).unwrap_or_default();
+        let mut entries = self.entries_of(event, jobs).unwrap_or_default();
         match event {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {
@@ -37,11 +36,11 @@ impl Ledger {
             }
             Event::CreditForfeited(e) => {
                 self.take_holdback(e.agent, e.project, e.amount);
-                self.earnings.get_or_default(agents[e.agent].provider).forfeited += e.amount.0;
+                self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
             }
             Event::CreditShared(e) => {
                 self.take_holdback(e.agent, jobs[e.job].project(), e.amount);
-                self.earnings.get_or_default(agents[e.agent].provider).earned -= e.amount.0;
+                self.earnings.get_or_default(e.provider).earned -= e.amount.0;
             }
             Event::PayoutRequested(e) => {
                 let payout = Payout { provider: e.provider, amount: e.amount, requested_at: now.at, settled: None };

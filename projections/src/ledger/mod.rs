@@ -17,7 +17,6 @@ pub use account::{Account, Entry};
 pub use price::Price;
 
 use crate::adapter::ShardCosts;
-use crate::agents::Agents;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
@@ -266,10 +265,9 @@ impl Ledger {
     /// Returns the entries of a transfer, given any state from the event onwards.
     ///
     /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state before it.
-    pub(crate) fn entries_of(&self, event: &Event, jobs: &Jobs, agents: &Agents) -> Option<Vec<Entry>> {
+    pub(crate) fn entries_of(&self, event: &Event, jobs: &Jobs) -> Option<Vec<Entry>> {
         use Account::*;
         let available = |job| jobs.get(job).map(|job| ProjectAvailable(job.project()));
-        let provider = |agent| agents.get(agent).map(|agent| agent.provider);
         Some(match event {
             Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
             Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
@@ -280,12 +278,10 @@ impl Ledger {
             }
             Event::CreditReleased(e) => transfer(JobEscrow(e.job), available(e.job)?, e.amount),
             Event::CreditRefunded(e) => transfer(HubVerification, available(e.job)?, e.amount),
-            Event::CreditPosted(e) => {
-                transfer(ProviderHeld(provider(e.agent)?), ProviderPayable(provider(e.agent)?), e.amount)
-            }
-            Event::CreditForfeited(CreditForfeited { agent, amount, .. })
-            | Event::CreditShared(CreditShared { agent, amount, .. }) => {
-                transfer(ProviderHeld(provider(*agent)?), HubVerification, *amount)
+            Event::CreditPosted(e) => transfer(ProviderHeld(e.provider), ProviderPayable(e.provider), e.amount),
+            Event::CreditForfeited(CreditForfeited { provider, amount, .. })
+            | Event::CreditShared(CreditShared { provider, amount, .. }) => {
+                transfer(ProviderHeld(*provider), HubVerification, *amount)
             }
             Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
             _ => return None,

@@ -35,8 +35,11 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
 
         Event::ProviderCreated(_)
         | Event::EnrolmentCreated(_)
+        | Event::EnrolmentRevoked(_)
         | Event::AgentEnrolled(_)
         | Event::AgentDraining(_)
+        | Event::AgentDrained(_)
+        | Event::AgentUndrained(_)
         | Event::AgentLost(_) => world.agents.admit(event, at),
         Event::AgentKeyReplaced(e) => {
             not_removed(e.agent)?;

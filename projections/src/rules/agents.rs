@@ -1,24 +1,107 @@
-//! Agents arriving and leaving.
+//! Agents arriving, leaving and being forgotten.
+//!
+//! Invariant: an agent is forgotten only once no open job, lease, unsigned result or holdback refers to it, so the rules
+//! may index every agent that they find there. A finished job can outlive its agents, and needs only the verdicts
+//! against them, which are kept.
 
-use crate::agents::Lost;
+use super::decide::Decider;
+use crate::agents::{Kept, Lost};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::*;
+
+/// How long an agent that enrolled with a reusable token may stay offline. Its holdback expires within that time.
+const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
+/// The same for any other agent, and for one that is drained, quarantined or removed.
+const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
+/// Maximum number of agents that one batch forgets, and likewise of tokens.
+const FORGOTTEN_MAX: usize = 1024;
 
 pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
     let id = AgentId::from_event(world.batch.index);
     world.verification.trust_mut().enrol(id, e.anchor);
     world.scheduler.workers_mut().enrol(id, world.verification.trust()[id].lease_limit(), world.batch.index);
+    restart_absence(world, id);
+}
+
+/// Passes the start of a session, a shutdown or a change of an operator's drain on to the other subsystems.
+pub(super) fn availability_changed(world: &mut World, id: AgentId) {
+    let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
+    world.scheduler.workers_mut().set_draining(id, is_draining);
+    restart_absence(world, id);
 }
 
 /// Ends an agent's session. If it `may_return`, it keeps its leases for a grace period.
 pub(super) fn disconnect(world: &mut World, id: AgentId, may_return: bool) {
     world.agents.disconnect(id, Lost { index: world.batch.index, since: world.cluster.deadline(world.at) });
     world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
+    restart_absence(world, id);
 }
 
 pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
     for id in world.agents.connected_to(node).collect::<Vec<_>>() {
         disconnect(world, id, true);
     }
+}
+
+/// Works out afresh, counting from now, when an agent is to be forgotten.
+pub(super) fn restart_absence(world: &mut World, id: AgentId) {
+    let agent = &world.agents[id];
+    // Losing the last anchor would silently lower the standard of proof, so only an operator ends an anchor.
+    let kept = (agent.session.is_none() && !world.agents.is_anchor(id)).then(|| {
+        let is_routine = agent.is_fleet && agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
+        let until = world.cluster.deadline(world.at.after(if is_routine { FLEET_ABSENCE_MAX } else { ABSENCE_MAX }));
+        world.scheduler.open_job_known_to(id).map_or(Kept::Until(until), Kept::ForJob)
+    });
+    world.agents.absences_mut().set(id, kept);
+}
+
+/// Starts the clock for the offline agents that were kept for a job which has just finished.
+pub(super) fn job_finished(world: &mut World, job: JobId) {
+    for id in world.agents.absences().kept_for(job) {
+        restart_absence(world, id);
+    }
+}
+
+/// Returns when [`forget_expired`] next has something to do.
+pub(super) fn next_expiry(world: &World) -> Option<Timestamp> {
+    let agent = world.agents.absences().next_to_forget().map(|(deadline, _)| world.cluster.time_of(deadline));
+    agent.into_iter().chain(world.agents.enrolments().next_to_forget().map(|(at, _)| at)).min()
+}
+
+/// Forgets tokens that no longer work and agents that are long gone. What is left over is still due, so it wakes the
+/// leader again.
+pub(super) fn forget_expired(d: &mut Decider<'_>) {
+    for _ in 0..FORGOTTEN_MAX {
+        match d.world.agents.enrolments().next_to_forget() {
+            Some((at, enrolment)) if at <= d.world.at && !d.is_full() => d.emit(EnrolmentForgotten { enrolment }),
+            _ => break,
+        }
+    }
+    for _ in 0..FORGOTTEN_MAX {
+        let world = &*d.world;
+        let due = world.agents.absences().next_to_forget().filter(|(at, _)| world.cluster.time_of(*at) <= world.at);
+        let Some((_, agent)) = due else { break };
+        // These are long overdue, and remain only if the clock has jumped and earlier steps have a backlog.
+        let has_work = !world.scheduler.leases().of(agent).is_empty()
+            || world.aggregation.chains()[agent].accepted().next().is_some();
+        let (provider, held) = (world.agents[agent].provider, world.ledger.holdback().releasable(agent, 0, world.at));
+        if has_work || d.is_full() {
+            break;
+        }
+        // Quarantine has frozen these earnings, but no verdict can take them any more.
+        if let Some(amount) = held {
+            d.emit(CreditPosted { agent, provider, amount, reason: PostReason::Expired });
+        }
+        d.emit(AgentForgotten { agent });
+    }
+}
+
+pub(super) fn forgotten(world: &mut World, id: AgentId) {
+    assert!(world.ledger.holdback().held(id).is_empty(), "holdback must expire before its agent is forgotten");
+    world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
+    world.agents.forget(id);
+    world.scheduler.forget_agent(id);
+    world.aggregation.chains_mut().forget(id);
+    world.verification.forget_agent(id);
 }

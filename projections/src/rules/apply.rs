@@ -40,23 +40,33 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             jobs::funding::refresh(world, e.project);
         }
 
-        Event::ProviderCreated(_) | Event::EnrolmentCreated(_) | Event::AgentKeyReplaced(_) => {
-            world.agents.apply(event, now.index)
+        Event::ProviderCreated(_)
+        | Event::EnrolmentCreated(_)
+        | Event::EnrolmentRevoked(_)
+        | Event::AgentKeyReplaced(_) => world.agents.apply(event, now),
+        Event::EnrolmentForgotten(e) => {
+            world.agents.apply(event, now);
+            world.batch.because(e.enrolment);
         }
         Event::AgentEnrolled(e) => {
-            world.agents.apply(event, now.index);
+            world.agents.apply(event, now);
             agents::enrolled(world, e);
         }
         Event::AgentJoined(e) => {
-            world.agents.apply(event, now.index);
+            world.agents.apply(event, now);
             world.scheduler.connect(e, &world.cluster, now);
+            agents::availability_changed(world, e.agent);
+            trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
             world.cluster.mark_reachable(e.node);
         }
-        Event::AgentDraining(e) => {
-            world.agents.apply(event, now.index);
-            world.scheduler.workers_mut().drain(e.agent);
+        Event::AgentDraining(AgentDraining { agent, .. })
+        | Event::AgentDrained(AgentDrained { agent, .. })
+        | Event::AgentUndrained(AgentUndrained { agent }) => {
+            world.agents.apply(event, now);
+            agents::availability_changed(world, *agent);
         }
+        Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
         Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
 
@@ -97,6 +107,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
+        Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 

@@ -1,7 +1,7 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
-use super::{jobs, payments, results, scheduling};
+use super::{agents, jobs, payments, results, scheduling};
 use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
@@ -65,6 +65,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     scheduling::retry::requeue_ended_leases(d);
     verdicts::judge_answers(d);
     trust::grant_requests(d);
+    trust::suspend_arrivals(d);
     trust::quarantine_failing_agents(d);
     spot_checks::open_chosen(d);
     jobs::decide::successes(d);
@@ -82,6 +83,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     payments::pay(d, None);
     payments::forfeit_holdback(d);
     payments::release_holdback(d);
+    agents::forget_expired(d);
 
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
     let withheld_for_new = scheduling::assign::withhold_for_new(d);
@@ -125,6 +127,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),
         world.verification.spot_checks().next_ready(*at),
         world.ledger.holdback().next_expiry(),
+        agents::next_expiry(world),
     ];
     let deadlines = deadlines.into_iter().flatten().map(|deadline| cluster.time_of(deadline));
     deadlines.chain(times.into_iter().flatten()).min().map(|next| next.max(*at))

@@ -20,7 +20,7 @@ const EXPIRED_AGENTS_MAX: usize = 1024;
 /// Applies an event of the ledger, and its consequences for the other subsystems.
 pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
-    let entries = world.ledger.apply(event, &world.jobs, &world.agents, now);
+    let entries = world.ledger.apply(event, &world.jobs, now);
     match event {
         Event::CreditHeld(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
@@ -178,7 +178,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
         let (agent, due) = (results[0], Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count)));
         let amount = d.world.ledger.holdback().held(agent).remove(&project).unwrap_or_default().min(due);
         if amount.0 > 0 {
-            d.emit(CreditShared { job, agent, amount });
+            d.emit(CreditShared { job, agent, provider: d.world.agents[agent].provider, amount });
         }
     }
 }
@@ -208,7 +208,7 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
 pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
     while let Some((agent, _)) = d.world.batch.forfeits.front().copied() {
         for (project, amount) in d.world.ledger.holdback().held(agent) {
-            d.emit(CreditForfeited { agent, project, amount });
+            d.emit(CreditForfeited { agent, provider: d.world.agents[agent].provider, project, amount });
         }
         // Only now, because applying `credit.forfeited` looks up its cause here.
         d.world.batch.forfeits.pop_front();
@@ -221,7 +221,7 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
         let reputation = &d.world.verification.trust()[agent];
         let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.at);
         if let Some(amount) = amount.filter(|_| !reputation.is_holdback_frozen()) {
-            d.emit(CreditPosted { agent, amount, reason });
+            d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
     };
     for agent in core::mem::take(&mut d.world.batch.confirmed) {

@@ -106,6 +106,11 @@ impl Leases {
         Arc::make_mut(self.held.get_or_default(agent)).push(grant);
     }
 
+    /// Drops the entry of an agent that holds no leases.
+    pub(super) fn forget_agent(&mut self, agent: AgentId) {
+        self.held.remove(&agent);
+    }
+
     /// Lets `change` move the deadline of each of an agent's grants.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);

@@ -97,7 +97,7 @@ impl Scheduler {
             because(grant.assigned);
         }
 
-        self.workers.update(e.agent, |worker| worker.take_leases(count, reserved));
+        self.workers.update(e.agent, |worker| worker.take_leases(e.job, count, reserved));
         let grant = Grant {
             assigned: now.index,
             assigned_at: now.at,

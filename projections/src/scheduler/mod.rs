@@ -256,6 +256,19 @@ impl Scheduler {
         &mut self.workers
     }
 
+    /// Returns an open job that an agent may have worked on. If there is none, no open job refers to the agent.
+    pub(crate) fn open_job_known_to(&self, agent: AgentId) -> Option<JobId> {
+        let (oldest, newest) = self.workers[agent].jobs?;
+        self.work.floor(&newest).map(|(job, _)| *job).filter(|job| *job >= oldest)
+    }
+
+    /// Drops everything about an agent that is offline and holds no leases.
+    pub(crate) fn forget_agent(&mut self, agent: AgentId) {
+        self.workers.forget(agent);
+        self.leases.forget_agent(agent);
+        self.locality.forget_agent(agent);
+    }
+
     /// Starts tracking an admitted job. `input_bytes` is the total size of its input blobs.
     pub(crate) fn add_job(&mut self, id: JobId, job: &Job, input_bytes: u64) {
         let work = JobWork {

@@ -72,6 +72,12 @@ impl Locality {
         self.by_region.take_of(job);
     }
 
+    pub fn forget_agent(&mut self, agent: AgentId) {
+        for set in self.cached.remove(&agent).unwrap_or_default() {
+            self.holders.remove(&(set, agent));
+        }
+    }
+
     fn uncached_inputs(&self, job: JobId, agent: AgentId) -> Option<Inputs> {
         self.inputs.get(&job).copied().filter(|inputs| !self.holders.contains(&(inputs.set, agent)))
     }

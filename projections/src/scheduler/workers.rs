@@ -103,6 +103,8 @@ pub struct Worker {
     pub failed_count: u64,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,
+    /// The oldest and the newest job of which it has had a lease.
+    pub(super) jobs: Option<(JobId, JobId)>,
     /// The class of its last session, or `None` before the first.
     class: Option<u32>,
     is_connected: bool,
@@ -203,7 +205,8 @@ impl Worker {
     }
 
     /// Adds leases that reserve `each`.
-    pub(super) fn take_leases(&mut self, count: u64, each: Resources) {
+    pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources) {
+        self.jobs = Some(self.jobs.map_or((job, job), |(oldest, newest)| (oldest.min(job), newest.max(job))));
         self.leases += count as u32;
         self.prefetched += if each == Resources::NONE { count as u32 } else { 0 };
         self.reserved = self.reserved.plus(each.times(count));
@@ -280,6 +283,11 @@ impl Workers {
     /// Returns the classes of agents that have connected, including recent ones that no agent is in any more.
     pub fn classes(&self) -> impl Iterator<Item = &AgentClass> {
         self.classes.iter().map(|(_, class)| class)
+    }
+
+    /// Returns whether any of the enrolled agents has had a session.
+    pub(crate) fn any_has_connected(&self) -> bool {
+        self.classes.any_referenced()
     }
 
     /// Returns the class of an agent's current or last session.
@@ -394,8 +402,16 @@ impl Workers {
         self.update(id, |worker| worker.is_connected = false);
     }
 
-    pub(crate) fn drain(&mut self, id: AgentId) {
-        self.update(id, |worker| worker.is_draining = true);
+    pub(super) fn forget(&mut self, id: AgentId) {
+        let worker = self.workers.remove(&id).expect("every enrolled agent has a worker");
+        assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
+        if let Some(class) = worker.class {
+            self.classes.release(class);
+        }
+    }
+
+    pub(crate) fn set_draining(&mut self, id: AgentId, is_draining: bool) {
+        self.update(id, |worker| worker.is_draining = is_draining);
     }
 
     pub(crate) fn observe(&mut self, seen: &Observation) {

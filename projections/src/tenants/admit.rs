@@ -22,8 +22,8 @@ impl Tenants {
                 None => ensure(key.has(scope), || Rejection::Forbidden { scope })?,
             }
         } else {
-            // The first batch creates the first key, and an agent may drain itself.
-            let is_exempt = self.keys.is_empty() || matches!(fact.event, Event::AgentDraining(_));
+            // The first batch creates the first key.
+            let is_exempt = self.keys.is_empty();
             ensure(scope.is_none() || is_exempt, || Rejection::internal("this fact requires an API key"))?;
         }
         let Some(idempotency) = by.idempotency else { return Ok(()) };

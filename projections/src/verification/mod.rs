@@ -89,10 +89,10 @@ impl Verification {
     /// Returns the latest verdict against an agent whose unchecked results are in a job's result, if there has been one
     /// since that result was built. Earlier verdicts took the agent's results out of the job.
     ///
-    /// This needs only the job's record and the agents' reputations, so a verdict never has to find finished jobs.
+    /// This needs only the job's record and the verdicts, so a verdict never has to find finished jobs.
     pub fn recalled_at(&self, job: &Job) -> Option<EventIndex> {
         let result = job.result.as_ref()?;
-        let verdicts = result.unchecked_agents.iter().filter_map(|agent| self.trust[*agent].last_verdict);
+        let verdicts = result.unchecked_agents.iter().filter_map(|agent| self.trust.last_verdict(*agent));
         verdicts.max().filter(|verdict| *verdict > result.reduced)
     }
 
@@ -178,6 +178,12 @@ impl Verification {
         }
         self.remove_job(id);
         self.jobs.insert(id, checks);
+    }
+
+    /// Drops everything about an agent that no open job refers to, except a verdict against it.
+    pub(crate) fn forget_agent(&mut self, id: AgentId) {
+        self.trust.forget_agent(id);
+        self.spot_checks.forget_agent(id);
     }
 
     pub(crate) fn remove_job(&mut self, id: JobId) {

@@ -271,6 +271,10 @@ impl SpotChecks {
         }
     }
 
+    pub(super) fn forget_agent(&mut self, agent: AgentId) {
+        self.open_counts.remove(&agent);
+    }
+
     pub(super) fn remove_job(&mut self, job: JobId) {
         self.samplers.take_of(job);
         self.witnessed.take_of(job);

@@ -22,8 +22,6 @@ pub struct Reputation {
     pub confirmed_count: u64,
     /// Those confirmed by an anchor or, if there are no anchors, by another provider. They release its holdback.
     pub independent_count: u64,
-    /// The last event that proved one of its results wrong, or in which an anchor refuted one.
-    pub last_verdict: Option<EventIndex>,
     /// On probation, the agent may hold 2 to this power leases.
     doublings: u8,
     /// Failures since its last accepted result. Shards that fail together count once.
@@ -83,6 +81,10 @@ pub struct Trust {
     reputations: CowMap<AgentId, Reputation>,
     /// The number of each provider's agents that were proven wrong.
     strikes: CowMap<ProviderId, u32>,
+    /// The `provider.suspended` event of each provider whose agents get no work.
+    suspensions: CowMap<ProviderId, EventIndex>,
+    /// These outlive their agents, because a finished job is flagged by them however old it is.
+    verdicts: CowMap<AgentId, EventIndex>,
     /// Shards that decide whether an agent with many failures is to blame, mapped to that agent.
     ///
     /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
@@ -90,7 +92,7 @@ pub struct Trust {
     probes: CowMap<(JobId, ShardIndex), AgentId>,
 }
 
-impl_root!(Trust { reputations, strikes, probes });
+impl_root!(Trust { reputations, strikes, suspensions, verdicts, probes });
 
 impl Index<AgentId> for Trust {
     type Output = Reputation;
@@ -113,6 +115,17 @@ impl Trust {
     /// Returns how many of a provider's agents have been proven wrong.
     pub fn strikes(&self, provider: ProviderId) -> u32 {
         self.strikes.get(&provider).copied().unwrap_or(0)
+    }
+
+    /// Returns the event that suspended a provider, unless an operator has released one of its agents since.
+    pub fn suspension(&self, provider: ProviderId) -> Option<EventIndex> {
+        self.suspensions.get(&provider).copied()
+    }
+
+    /// Returns the last event that proved a result of an agent wrong, or in which an anchor refuted one. The agent may
+    /// have been forgotten.
+    pub fn last_verdict(&self, id: AgentId) -> Option<EventIndex> {
+        self.verdicts.get(&id).copied()
     }
 
     pub(crate) fn is_probe(&self, job: JobId, shard: ShardIndex) -> bool {
@@ -150,6 +163,7 @@ impl Trust {
         {
             // An operator has looked into the provider, so it starts with a clean record.
             self.strikes.remove(&provider);
+            self.suspensions.remove(&provider);
         }
         let changed = Some(Arc::new(change));
         let new = Reputation {
@@ -169,7 +183,15 @@ impl Trust {
     }
 
     pub(crate) fn record_verdict(&mut self, id: AgentId, index: EventIndex) {
-        self.reputation_mut(id).last_verdict = Some(index);
+        self.verdicts.insert(id, index);
+    }
+
+    pub(crate) fn suspend_provider(&mut self, provider: ProviderId, index: EventIndex) {
+        self.suspensions.insert(provider, index);
+    }
+
+    pub(super) fn forget_agent(&mut self, id: AgentId) {
+        self.reputations.remove(&id);
     }
 
     pub(crate) fn record_confirmation(&mut self, id: AgentId, is_independent: bool) {

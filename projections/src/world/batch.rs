@@ -113,6 +113,8 @@ pub(crate) struct BatchContext {
     pub forfeits: VecDeque<(AgentId, EventIndex)>,
     /// Agents that failed a probe, with the events that showed that the shard can be computed.
     pub failing: BTreeMap<AgentId, EventIndex>,
+    /// Agents of suspended providers that have just connected, with their `agent.joined` events.
+    pub arrivals: BTreeMap<AgentId, EventIndex>,
     pub trust_requests: Vec<(EventIndex, TrustLevelRequested)>,
     /// The last event that bears on any agent's trust level.
     pub trust_cause: Option<EventIndex>,

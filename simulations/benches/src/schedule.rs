@@ -240,7 +240,7 @@ impl Hub {
                 let token_digest = Digest::of(&(*number as u64).to_be_bytes());
                 let expires_at = self.world.at.after(DurationMs(600_000));
                 let enrolment = EventIndex(first + facts.len() as u64);
-                facts.push(fact_of(EnrolmentCreated { provider, anchor: false, expires_at, token_digest }));
+                facts.push(fact_of(EnrolmentCreated::single_use(provider, false, expires_at, token_digest)));
                 let agent = AgentId::from_event(EventIndex(first + facts.len() as u64));
                 facts.push(AgentEnrolled { provider, anchor: false, public_key: token_digest.0, enrolment }.into());
                 let capabilities = capabilities(*number);

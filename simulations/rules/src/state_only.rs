@@ -125,7 +125,7 @@ impl<F: Adapters> StateOnly<F> {
     pub fn enrol(&mut self, provider: ProviderId, anchor: bool) -> AgentId {
         let public_key = self.rng.bytes();
         let (token_digest, expires_at) = (Digest::of(&public_key), Timestamp(u64::MAX >> 1));
-        let enrolment = self.request(EnrolmentCreated { provider, anchor, expires_at, token_digest }.into());
+        let enrolment = self.request(EnrolmentCreated::single_use(provider, anchor, expires_at, token_digest).into());
         let enrolled = AgentEnrolled { provider, anchor, public_key, enrolment };
         AgentId::from_event(self.accepted(enrolled.into()))
     }

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 
 const LIST_MAX: usize = 500;
 /// What `forge agents` does without a subcommand.
-pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false, limit: LIST_MAX };
+pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false, enrolment: None, limit: LIST_MAX };
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List agents, with the cores and memory that shards have reserved on each
+    /// List agents, with their load and the cores and memory that shards have reserved on each
     List {
         /// Filter by state: ready, busy, draining or offline
         #[arg(long)]
@@ -32,27 +32,35 @@ pub enum Verb {
         /// Only agents that are at least 2× slower than is typical for their CPU class
         #[arg(long)]
         slow: bool,
+        /// Only agents that enrolled with this token
+        #[arg(long, value_name = "TOKEN_ID")]
+        enrolment: Option<u64>,
         /// Maximum number of agents to show
         #[arg(long, default_value_t = LIST_MAX)]
         limit: usize,
     },
     /// Show an agent
     Show {
-        /// Agent ID, or `last`
+        /// Agent ID, host name, or `last`
         id: String,
     },
     /// Explain why an agent is idle
     Explain {
-        /// Agent ID, or `last`
+        /// Agent ID, host name, or `last`
         id: String,
     },
-    /// Stop assigning new shards to an agent
+    /// Stop assigning new shards to an agent until `forge agents undrain`, even if it restarts
     Drain {
-        /// Agent ID, or `last`
+        /// Agent ID, host name, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
         reason: Option<String>,
+    },
+    /// Lift a drain, so that the agent receives shards again
+    Undrain {
+        /// Agent ID, host name, or `last`
+        id: String,
     },
     /// Quarantine an agent: limit it to one shard at a time and spot-check every result until it regains trust
     Quarantine(TrustLevelArguments),
@@ -70,26 +78,53 @@ pub enum Verb {
         #[arg(value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, Option<u32>)>,
     },
-    /// Create a one-time enrolment token for an agent
-    #[command(after_help = "Then, on the agent's machine:
-  forge agent enrol TOKEN --data DIR
-  forge agent run --data DIR")]
+    /// Create an enrolment token for one agent, or a reusable one for a fleet
+    #[command(after_help = "Examples:
+  forge agents invite --provider acme
+  forge agents invite --provider acme --reusable --name slurm -o id > token
+  forge agents invite --provider acme --max-uses 200 --ttl 7d
+
+Then, on each machine:
+  forge agent run --token-file token --data DIR")]
     Invite {
-        /// Provider that is paid for the agent's work
+        /// Provider that is paid for the agents' work
         #[arg(long)]
         provider: String,
-        /// Token lifetime
-        #[arg(long, default_value = "15m")]
-        ttl: String,
+        /// Let any number of agents enrol with the token, until it is revoked
+        #[arg(long)]
+        reusable: bool,
+        /// Let at most this many agents enrol; implies --reusable
+        #[arg(long, value_name = "N")]
+        max_uses: Option<u32>,
+        /// Token lifetime [default: 15m, or unlimited if it is reusable]
+        #[arg(long)]
+        ttl: Option<String>,
+        /// Name that identifies the token in `forge agents tokens`
+        #[arg(long)]
+        name: Option<String>,
         /// Make the agent an anchor, whose results are always trusted; only for machines that you operate
         #[arg(long)]
         anchor: bool,
+    },
+    /// List enrolment tokens (secrets are not shown)
+    Tokens {
+        /// Filter by state: active, spent, expired or revoked
+        #[arg(long)]
+        state: Option<String>,
+        /// Maximum number of tokens to show
+        #[arg(long, default_value_t = LIST_MAX)]
+        limit: usize,
+    },
+    /// Permanently revoke an enrolment token; agents that have enrolled with it keep working
+    RevokeToken {
+        /// Token ID, from `forge agents tokens`
+        id: u64,
     },
 }
 
 #[derive(Args)]
 pub struct TrustLevelArguments {
-    /// Agent ID, or `last`
+    /// Agent ID, host name, or `last`
     id: String,
     /// Reason for the change; visible to the agent's provider
     #[arg(long)]
@@ -109,13 +144,15 @@ fn setting(word: &str) -> Result<(String, Option<u32>), String> {
 
 const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("ID", id),
+    field!("HOST", host),
     field!("PROVIDER", provider),
-    with_symbol(field!("STATE", state)),
+    with_symbol(column("STATE", state)),
     column("TRUST LEVEL", trust_level),
     field!("CLASS", class),
     field!("REGION", region),
     column("CORES", |agent| cell(agent.reserved_cores())),
     column("MEMORY", |agent| cell(agent.reserved_memory())),
+    column("LOAD", |agent| agent.load().unwrap_or(NONE.into())),
     field!("LEASES", leases),
     field!("NODE", node),
     field!("ACCEPTED", accepted),
@@ -124,6 +161,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     wide(column("GPUS", |agent| cell(agent.reserved_gpus()))),
     wide(column("SCRATCH", |agent| cell(agent.reserved_scratch()))),
     wide(column("KINDS", Agent::accepted_kinds)),
+    wide(field!("TOKEN", enrolment)),
     wide(field!("CONFIRMED", confirmed)),
     wide(field!("LEASE LIMIT", lease_limit)),
     wide(field!("RTT (ms)", rtt_ms)),
@@ -134,8 +172,10 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
 
 const DETAILS: &[Column<Agent>] = &[
     field!("agent", id),
+    field!("host", host),
     field!("provider", provider),
     with_symbol(field!("state", state)),
+    column("drained", drain),
     column("trust level", trust_level),
     column("trust changed", trust_change),
     field!("class", class),
@@ -145,11 +185,13 @@ const DETAILS: &[Column<Agent>] = &[
     column("memory", |agent| line(agent.reserved_memory())),
     column("gpu", gpus),
     column("scratch", |agent| line(agent.reserved_scratch())),
+    column("load", |agent| agent.load().unwrap_or_default()),
     column("leases", |agent| format!("{} (its trust level allows {})", agent.leases, agent.lease_limit)),
     field!("node", node),
     column("results", results),
     column("slowdown", relative_latency),
     wide(field!("RTT (ms)", rtt_ms)),
+    wide(field!("token", enrolment)),
     wide(field!("signed", signed)),
     field!("software", software),
     wide(column("speed", speeds)),
@@ -158,7 +200,9 @@ const DETAILS: &[Column<Agent>] = &[
 /// The view of `forge agent status`, for providers, who have no API key.
 pub const STATUS: &[Column<AgentStatus>] = &[
     field!("agent", agent.id),
+    field!("host", agent.host),
     with_symbol(field!("state", agent.state)),
+    column("drained", |status| drain(&status.agent)),
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
     column("suggestions", |status| join(&status.explanation, "", super::explain::suggestions)),
     column("trust level", |status| match &status.agent {
@@ -187,6 +231,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     wide(column("memory", |status| line(status.agent.reserved_memory()))),
     wide(column("gpu", |status| gpus(&status.agent))),
     wide(column("scratch", |status| line(status.agent.reserved_scratch()))),
+    wide(column("load", |status| status.agent.load().unwrap_or_default())),
     wide(field!("leases", agent.leases)),
     wide(field!("node", agent.node)),
     wide(field!("software", agent.software)),
@@ -196,8 +241,42 @@ pub const STATUS: &[Column<AgentStatus>] = &[
 const SETTINGS: &[Column<Setting>] =
     &[field!("NAME", name), field!("VALUE", value), field!("DEFAULT", default), field!("DESCRIPTION", meaning)];
 
-const ENROLMENT: &[Column<Enrolment>] =
-    &[field!("token", token), field!("provider", provider), field!("expires", expires_at)];
+const ENROLMENT: &[Column<Enrolment>] = &[
+    field!("token", token),
+    field!("id", id),
+    field!("provider", provider),
+    column("uses", uses_max),
+    column("expires", expiry),
+];
+
+const TOKENS: &[Column<Enrolment>] = &[
+    field!("ID", id),
+    field!("NAME", name),
+    field!("PROVIDER", provider),
+    field!("STATE", state),
+    column("USES", Enrolment::usage),
+    column("EXPIRES", expiry),
+    wide(field!("ANCHOR", anchor)),
+];
+
+fn uses_max(token: &Enrolment) -> String {
+    token.max_uses.map_or("unlimited".into(), |max| max.to_string())
+}
+
+fn expiry(token: &Enrolment) -> String {
+    token.expires_at.clone().unwrap_or_else(|| "never".into())
+}
+
+fn state(agent: &Agent) -> String {
+    let is_hidden = agent.drain.is_some() && agent.node.is_none();
+    format!("{}{}", agent.state.name(), if is_hidden { ", drained" } else { "" })
+}
+
+fn drain(agent: &Agent) -> String {
+    join(&agent.drain, "", |drain| {
+        format!("{}{}", drain.since, join(&drain.reason, "", |reason| format!(": {reason}")))
+    })
+}
 
 fn trust_level(agent: &Agent) -> String {
     format!("{}{}", agent.trust_level, if agent.anchor { ", anchor" } else { "" })
@@ -245,8 +324,9 @@ fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> S
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let (client, format) = (&session.client, session.global.output);
     match verb {
-        Verb::List { state, trust_level, slow, limit } => {
-            let filters = [("state", state), ("trust_level", trust_level), ("slow", slow.then(|| "true".into()))];
+        Verb::List { state, trust_level, slow, enrolment, limit } => {
+            let (slow, enrolment) = (slow.then(|| "true".into()), enrolment.map(|id| id.to_string()));
+            let filters = [("state", state), ("trust_level", trust_level), ("slow", slow), ("enrolment", enrolment)];
             session.print_list(&path("/v1/agents", &filters), limit, LIST_COLUMNS).await
         }
         Verb::Show { id } => {
@@ -256,8 +336,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Explain { id } => super::explain::run(session, &ids::AGENT.find(client, &id).await?).await,
         Verb::Drain { id, reason } => {
             let id = ids::AGENT.find(client, &id).await?;
-            confirm(session.global.yes, &format!("Drain {id} until it is restarted"))?;
             session.print(Request::post(format!("/v1/agents/{id}/drain"), &ReasonRequest { reason }), DETAILS).await
+        }
+        Verb::Undrain { id } => {
+            let id = ids::AGENT.find(client, &id).await?;
+            session.print(Request::post(format!("/v1/agents/{id}/undrain"), &serde_json::json!({})), DETAILS).await
         }
         Verb::Quarantine(arguments) => change_trust_level(session, "quarantine", arguments).await,
         Verb::Release(arguments) => change_trust_level(session, "release", arguments).await,
@@ -274,10 +357,18 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             output::list(format, &settings, &settings.data, SETTINGS);
             Ok(0)
         }
-        Verb::Invite { provider, ttl, anchor } => {
+        Verb::Invite { provider, reusable, max_uses, ttl, name, anchor } => {
             let provider = ids::PROVIDER.find(client, &provider).await?;
-            let request = EnrolmentRequest { provider, ttl: Some(ttl), anchor: Some(anchor) };
+            let request =
+                EnrolmentRequest { provider, name, reusable: Some(reusable), max_uses, ttl, anchor: Some(anchor) };
             session.print(Request::post("/v1/agents/enrolments", &request), ENROLMENT).await
+        }
+        Verb::Tokens { state, limit } => {
+            session.print_list(&path("/v1/agents/enrolments", &[("state", state)]), limit, TOKENS).await
+        }
+        Verb::RevokeToken { id } => {
+            confirm(session.global.yes, &format!("Revoke enrolment token {id}"))?;
+            session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), TOKENS).await
         }
     }
 }

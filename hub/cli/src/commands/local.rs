@@ -11,10 +11,10 @@ use crate::local::hub::ListenFlags;
 use crate::local::{agent, demo, hub, ready, signal};
 use crate::output::{self, Column, column, field};
 use clap::Subcommand;
-use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, Stored};
+use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
 use forge_api::agent::AgentStatus;
 use forge_event::Gpus;
-use forge_event::limits::SLOTS_MAX;
+use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX};
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::config::NodeFile;
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
@@ -32,6 +32,8 @@ use tokio::runtime::Runtime;
 const DEV_CONTEXT: &str = "dev";
 /// Timeout for probing whether a dev hub is still running.
 const DEV_TIMEOUT: Duration = Duration::from_secs(1);
+
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 const RECOVER_HELP: &str = "\
 A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once they return.
@@ -101,11 +103,17 @@ pub enum AgentVerb {
         #[arg(long)]
         data: PathBuf,
     },
-    /// Run an agent; on SIGTERM or Ctrl-C, it finishes its current shards and exits
+    /// Run an agent, enrolling it first if necessary; on SIGTERM or Ctrl-C, it finishes its current shards and exits
+    #[command(after_help = agent::EXAMPLES)]
     Run {
-        /// Data directory of the agent
+        /// Data directory, which keeps the agent's identity across restarts [default: a temporary one]
         #[arg(long)]
-        data: PathBuf,
+        data: Option<PathBuf>,
+        #[command(flatten)]
+        lifecycle: agent::Lifecycle,
+        /// Host name to report [default: this machine's]
+        #[arg(long, value_name = "NAME", value_parser = host_name)]
+        hostname: Option<String>,
         /// Cores to offer; most shards take one [default: all that this process may use]
         #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
         slots: Option<u32>,
@@ -128,7 +136,7 @@ pub enum AgentVerb {
         #[arg(long)]
         software: Vec<String>,
         /// Return plausible but wrong results; used by `forge demo` to exercise verification
-        #[arg(long, hide = true)]
+        #[arg(long, hide = true, requires = "data")]
         lie: bool,
     },
     /// Rotate the key of a stopped agent, for example after a suspected leak
@@ -146,6 +154,10 @@ pub enum AgentVerb {
 }
 
 const NO_GPU: &str = "none";
+
+fn host_name(text: &str) -> Result<String, &'static str> {
+    (1..=NAME_BYTES_MAX).contains(&text.len()).then(|| text.into()).ok_or("expected 1 to 255 bytes")
+}
 
 fn gpus(text: &str) -> Result<String, &'static str> {
     let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0 && gpus.model != Gpus::ANY);
@@ -355,7 +367,7 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
 }
 
 pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
-    init_logging("warn", global.verbose);
+    init_logging(if matches!(verb, AgentVerb::Run { .. }) { "info" } else { "warn" }, global.verbose);
     match verb {
         AgentVerb::Enrol { token, data } => {
             let enrolled = block(forge_agent::Fleet::default().enrol(&token, &data))?.map_err(enrol_failure)?;
@@ -377,11 +389,16 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
-        AgentVerb::Run { data, slots, memory, disk, kinds, region, gpu, software, lie } => {
+        AgentVerb::Run { data, lifecycle, hostname, slots, memory, disk, kinds, region, gpu, software, lie } => {
+            let options = lifecycle.options(data.as_deref())?;
+            let runtime = Runtime::new().map_err(anyhow::Error::from)?;
+            let stop_requests = runtime.block_on(async { agent::stop_requests() }).map_err(anyhow::Error::from)?;
+            let (data, _temporary) = agent::data_directory(data)?;
             if lie && !has_only_local_hubs(&data)? {
                 return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
             }
             let mut config = AgentConfig::new(data);
+            config.host = hostname.unwrap_or(config.host);
             config.slots = slots.unwrap_or(config.slots);
             config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
             config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
@@ -392,7 +409,10 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             if lie {
                 config.registry = Registry::dishonest();
             }
-            Ok(block(agent::run(config))??)
+            let outcome = runtime.block_on(agent::run(config, options, stop_requests));
+            // A DNS lookup that hangs must not hold up the exit.
+            runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
+            outcome.map(|()| 0).map_err(run_failure)
         }
     }
 }
@@ -422,6 +442,20 @@ fn init_failure(error: anyhow::Error) -> Failure {
 fn recover_failure(error: RecoverError) -> Failure {
     let detail = format!("{:#}", anyhow::Error::new(error));
     Failure::new(CONFLICT, "recovery-failed", detail)
+}
+
+fn run_failure(error: RunError) -> Failure {
+    let detail = error.to_string();
+    match error {
+        RunError::Enrol(error) => enrol_failure(error),
+        RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent-unknown", detail)
+            .with_fix("run it with --token or --token-file to enrol it again"),
+        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail),
+        RunError::InUse(_) => Failure::new(CONFLICT, "data-directory-in-use", detail),
+        RunError::OtherCluster(_) => Failure::usage(detail),
+        RunError::NeverConnected => Failure::new(UNAVAILABLE, "unreachable", detail),
+        other => Failure::from(anyhow::Error::from(other)),
+    }
 }
 
 fn enrol_failure(error: EnrolError) -> Failure {

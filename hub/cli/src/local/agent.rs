@@ -1,44 +1,127 @@
 //! `forge agent run`.
 
-use super::signal;
+use crate::fail::Failure;
 use crate::output;
-use anyhow::{Context, Result};
-use forge_agent::{AgentConfig, Fleet, Stopped};
+use clap::Args;
+use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored};
+use forge_protocol::Token;
+use futures::Stream;
 use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs an agent until SIGTERM or SIGINT, and returns the exit code. Prints a JSON line once it is connected.
-///
-/// # Errors
-/// Fails if the agent cannot start, or stops for any reason other than a signal.
-pub async fn run(config: AgentConfig) -> Result<u8> {
-    let shutdown = signal::shutdown().context("installing signal handlers")?;
-    let agent = Fleet::default().start(config).await?;
-    let id = agent.agent_id();
-    tokio::pin!(shutdown);
-    tokio::select! { biased;
-        () = &mut shutdown => return drain(&agent).await,
-        ready = agent.ready() => ready?,
-    }
-    output::json(&json!({"ready": true, "agent": id.to_string(), "pid": std::process::id()}));
-    tokio::select! { biased;
-        () = shutdown => drain(&agent).await,
-        reason = agent.ended() => Err(reason.into()),
+pub const EXAMPLES: &str = "Examples:
+  forge agent run --data DIR                            an agent that has enrolled
+  forge agent run --data DIR --token-file FILE          enrol at the first start, and keep the identity
+  FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
+
+SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
+The agent needs outbound UDP to the hub's agent port (7401), and TCP to its REST port (7400) for files.";
+
+/// How an agent enrols and when it exits.
+#[derive(Args)]
+pub struct Lifecycle {
+    /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it; other users can see this flag in `ps`
+    #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Read the enrolment token from a file
+    #[arg(long, env = "FORGE_AGENT_TOKEN_FILE", value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// Exit after this long without a shard, counting from the first connection [default: 1m]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m", value_parser = duration)]
+    exit_when_idle: Option<Duration>,
+    /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    time_limit: Option<Duration>,
+    /// Abandon shards that are still running after draining for this long [default: the last tenth of --time-limit; after a signal, no limit]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    drain_timeout: Option<Duration>,
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    duration.ok_or("expected a positive duration with a unit, such as 90s, 15m or 3h55m")
+}
+
+impl Lifecycle {
+    /// Reads the token and checks the limits.
+    ///
+    /// # Errors
+    /// A usage error that names the flag.
+    pub fn options(self, data: Option<&Path>) -> Result<RunOptions, Failure> {
+        let Lifecycle { token, token_file, exit_when_idle, time_limit, drain_timeout } = self;
+        if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
+            return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
+        }
+        let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
+            None => token,
+            Some((Ok(text), _)) => Some(text),
+            // It is good practice to delete the token once the agent has enrolled.
+            Some((Err(error), _))
+                if error.kind() == std::io::ErrorKind::NotFound
+                    && data.is_some_and(|data| Stored::load(data).is_ok()) =>
+            {
+                None
+            }
+            Some((Err(error), file)) => {
+                return Err(Failure::usage(format!("cannot read the token file {}: {error}", file.display())));
+            }
+        };
+        let token = text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))?;
+        if token.is_none() && data.is_none() {
+            return Err(Failure::usage(
+                "the agent needs an enrolment token, or a data directory in which it has enrolled",
+            )
+            .with_fix("pass --token, --token-file or --data; `forge agents invite` creates a token"));
+        }
+        Ok(RunOptions { token, idle_timeout: exit_when_idle, time_limit, drain_timeout })
     }
 }
 
-/// Waits for the running shards, which may take hours. A second signal abandons them.
-async fn drain(agent: &forge_agent::AgentHandle) -> Result<u8> {
-    let again = signal::shutdown().context("installing signal handlers")?;
-    output::err("draining: waiting for running shards to finish; send the signal again to abandon them");
-    let stopped = tokio::select! { biased;
-        stopped = agent.drain() => stopped,
-        () = again => {
-            agent.stop();
-            agent.ended().await
-        }
-    };
-    match stopped {
-        Stopped::Drained | Stopped::Stopped => Ok(0),
-        other => Err(other.into()),
+/// Returns the data directory. Without `chosen` it is a temporary one, which is deleted when its guard is dropped.
+///
+/// # Errors
+/// Fails if the temporary directory cannot be created.
+pub fn data_directory(chosen: Option<PathBuf>) -> Result<(PathBuf, Option<TempDir>), Failure> {
+    if let Some(chosen) = chosen {
+        return Ok((chosen, None));
     }
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let temporary =
+        tempfile::Builder::new().prefix("forge-agent-").permissions(private).tempdir().map_err(|error| {
+            Failure::usage(format!("cannot create a temporary data directory: {error}"))
+                .with_fix("set TMPDIR or pass --data")
+        })?;
+    Ok((temporary.path().into(), Some(temporary)))
+}
+
+/// Yields on every SIGTERM and SIGINT. From this call on, SIGHUP, SIGUSR1 and SIGUSR2 no longer end the process.
+///
+/// # Errors
+/// Fails if the signal handlers cannot be installed.
+pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
+    // An agent has nothing to reload.
+    drop(super::signal::hangups()?);
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    Ok(futures::stream::poll_fn(move |context| match terminate.poll_recv(context) {
+        std::task::Poll::Pending => interrupt.poll_recv(context),
+        ready => ready,
+    }))
+}
+
+/// Runs an agent until it stops. Prints a JSON line once it is connected.
+///
+/// # Errors
+/// Fails if the agent cannot start, or stops without being asked to.
+pub async fn run(
+    config: AgentConfig,
+    options: RunOptions,
+    stop_requests: impl Stream<Item = ()> + Unpin,
+) -> Result<(), RunError> {
+    let ready = |agent: forge_event::AgentId| {
+        output::json(&json!({"ready": true, "agent": agent.to_string(), "pid": std::process::id()}));
+    };
+    Fleet::default().run(config, options, stop_requests, ready).await
 }

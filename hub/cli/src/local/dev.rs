@@ -192,7 +192,7 @@ async fn start_agents(options: &DevOptions, client: &Client) -> Result<Vec<Agent
             // Each agent gets its own provider, because agents of the same provider cannot spot-check each other.
             let request = ProviderRequest { name: format!("dev {number}") };
             let Provider { id: provider, .. } = client.post_as("/v1/providers", &request).await?;
-            let request = EnrolmentRequest { provider, ttl: None, anchor: Some(number == 1) };
+            let request = EnrolmentRequest { provider, anchor: Some(number == 1), ..Default::default() };
             let Enrolment { token, .. } = client.post_as("/v1/agents/enrolments", &request).await?;
             fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }

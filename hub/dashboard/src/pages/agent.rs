@@ -9,7 +9,7 @@ use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
-use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
+use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::JustificationRequest;
 use maud::{Markup, html};
@@ -54,6 +54,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let details = html! {
         (status(agent.state.name()))
         (status(agent.trust_level.name()))
+        @if !agent.host.is_empty() { span { (agent.host) } }
         span { (agents::region_and_class(&agent)) }
         @if agent.anchor { span title="Run by the operator; its results settle disputes" { "Anchor" } }
         (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events"))
@@ -63,6 +64,13 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         (stats(&agent))
         div class="with-sidebar" {
             div {
+                @if let Some(drain) = &agent.drain {
+                    section #drain {
+                        h2 { "Drain" }
+                        @if let Some(reason) = &drain.reason { p { (sentence(reason)) } }
+                        p class="muted" { "Since " (session.clock.minutes(&drain.since)) }
+                    }
+                }
                 @if let Some(change) = &agent.trust_level_change {
                     section #trust-level {
                         h2 { "Last trust level change" }
@@ -89,9 +97,13 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
 
 fn actions(agent: &Agent) -> Markup {
     html! {
-        @if matches!(agent.state, AgentState::Ready | AgentState::Busy) {
+        @if agent.drain.is_some() {
+            form method="post" action={ "/agents/" (agent.id) "/undrain" } {
+                button title="Assign shards to the agent again" { "Lift drain" }
+            }
+        } @else if agent.trust_level != TrustLevel::Removed {
             form method="post" action={ "/agents/" (agent.id) "/drain" } {
-                button title="Finish the current shards and accept no new ones until the agent restarts" { "Drain" }
+                button title="Finish the current shards and accept no new ones until the drain is lifted" { "Drain" }
             }
         }
         @for action in ACTIONS.iter().filter(|action| action.from.contains(&agent.trust_level)) {
@@ -136,11 +148,12 @@ fn reservations(agent: &Agent) -> Markup {
 fn machine(agent: &Agent) -> Markup {
     let software = Some(agent.software.join(", ")).filter(|names| !names.is_empty());
     Properties::new()
+        .add_if_some("Host", Some(&agent.host).filter(|host| !host.is_empty()))
         .add("CPU class", &agent.class)
         .add_if_some("GPU", agent.gpu.as_ref())
         .add_if_some("Software", software)
         .add("Job kinds", agent.accepted_kinds())
-        .add("Load", format!("{}%", agent.load_permille / 10))
+        .add_if_some("Load", agent.load())
         .add_if_some("Node", agent.node.as_ref())
         .add("RTT", format!("{:.1} ms", agent.rtt_ms))
         .section("machine", "Machine")
@@ -157,10 +170,10 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
     }
 }
 
-/// Drains, quarantines, releases or removes the agent.
+/// Drains, undrains, quarantines, releases or removes the agent.
 pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     let (path, next) = (format!("/v1/agents/{id}/{verb}"), format!("/agents/{id}"));
-    if verb == "drain" {
+    if verb == "drain" || verb == "undrain" {
         session.post_and_redirect(&path, &json!({}), &next).await
     } else if ACTIONS.iter().any(|action| action.verb == verb) {
         session.post_and_redirect(&path, &JustificationRequest { reason: form.get("reason").into() }, &next).await

@@ -22,14 +22,16 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 const PAGE_SIZE: &str = "100";
-const COLUMNS: [(&str, &str); 11] = [
+const COLUMNS: [(&str, &str); 13] = [
     ("Agent", ""),
+    ("Host", "hide-sm"),
     ("Provider", "hide-sm"),
     ("Region and class", "hide-sm"),
     ("State", ""),
     ("Trust level", ""),
     ("Reserved cores", "num hide-sm"),
     ("Reserved memory", "num hide-sm"),
+    ("Load", "num hide-sm"),
     ("Accepted", "num hide-md"),
     ("Slowdown", "num hide-md"),
     ("Failure rate", "num hide-md"),
@@ -88,7 +90,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                 pre {
                     "forge provider create my-machines\n"
                     "forge agents invite --provider v12\n"
-                    "forge agent enrol TOKEN --data agent && forge agent run --data agent"
+                    "forge agent run --token TOKEN --data agent"
                 }
             }))
         } @else {
@@ -220,9 +222,10 @@ fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>)
     html! {
         tr #(agent.id) {
             th scope="row" { (id_link(session, &agent.id)) @if agent.anchor { small { "anchor" } } }
+            td class="hide-sm" { (agent.host) }
             td class="muted hide-sm" { (provider) }
             td class="hide-sm" { (region_and_class(agent)) }
-            td { (status(agent.state.name())) }
+            td { (status(agent.state.name())) @if agent.drain.is_some() { small { "drained" } } }
             td {
                 (status(agent.trust_level.name()))
                 @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
@@ -230,6 +233,7 @@ fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>)
             @for reserved in [agent.reserved_cores(), agent.reserved_memory()] {
                 td class="num hide-sm" { (reservation(reserved).unwrap_or_else(|| html! { (MISSING) })) }
             }
+            td class="num hide-sm" { (agent.load().unwrap_or_else(|| MISSING.into())) }
             td class="num hide-md" { (grouped(agent.accepted)) }
             td class="num hide-md" { (slowdown(agent)) }
             td class="num hide-md" { (failure_rate(agent)) }

@@ -27,7 +27,8 @@ const CATEGORIES: [(&str, &str); 9] = [
     ("Failed checks", FAILED_CHECKS),
     (
         "Operator actions",
-        "agent.trust_level_requested,agent.draining,verification.changed,project.*,quota.*,payout.*,key.*,credits.*",
+        "agent.trust_level_requested,agent.drained,agent.undrained,enrolment.created,enrolment.revoked,\
+         verification.changed,project.*,quota.*,payout.*,key.*,credits.*",
     ),
     ("Agents", "agent.*"),
     ("Credits", "credit.*,credits.*"),

@@ -12,8 +12,7 @@ use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_event::*;
-use forge_projections::Rejection;
-use forge_projections::agents::AgentState;
+use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};
 use forge_protocol::token::{Token, TokenKind};
@@ -23,15 +22,21 @@ use std::collections::BTreeMap;
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
+        ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "ID of the token with which they enrolled"),
         ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
         PageParams),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "provider", "trust_level", "class", "region", "slow"], false)?;
+    let paging = PageRequest::parse(
+        &request,
+        &["state", "provider", "trust_level", "class", "region", "slow", "host", "enrolment"],
+        false,
+    )?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
     let trust_levels = request.parameter_list_of("trust_level", &TrustLevel::ALL.map(TrustLevel::name))?;
     let (class, region) = (request.parameter("class"), request.parameter("region"));
+    let (host, enrolment) = (request.parameter("host"), request.parse_parameter("enrolment", str::parse::<u64>)?);
     let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
     request
         .respond(|world| {
@@ -39,6 +44,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
             let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
+            let agents = agents.filter(|(_, a)| host.is_none_or(|h| a.capabilities.host == h));
+            let agents = agents.filter(|(_, a)| enrolment.is_none_or(|e| a.enrolment.0 == e));
             let agents =
                 agents.filter(|(id, _)| slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow));
             let agents = agents.map(|(id, a)| (id.0, Agent::of(id, a, world)));
@@ -94,28 +101,24 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request.respond(|world| world.agents.get(number).map(|a| Agent::of(number, a, world)).ok_or_else(missing)).await
 }
 
-/// Creates a one-time enrolment token for an agent.
+/// Creates an enrolment token for one agent, or a reusable one for a fleet.
 #[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
     request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"])))]
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
-    let (provider, anchor, ttl) = requests::enrolment(&body)?;
     let hub = request.hub();
-    let (token, expires_at) = new_token(hub, TokenKind::Agent, ttl);
-    let fact = EnrolmentCreated { provider, anchor, expires_at, token_digest: token.digest() };
-    let committed = request.commit(&body, fact).await.map_err(|e| e.at_field("provider"))?;
-    let first = hub.read(|w| w.agents.enrolment(committed.index).map(|e| e.expires_at));
-    let enrolment = Enrolment {
-        id: committed.index.to_string(),
-        token: (!committed.replayed).then(|| token.encode()),
-        provider: provider.to_string(),
-        anchor,
-        expires_at: first.unwrap_or(expires_at).to_string(),
-    };
+    let (token, now) = new_token(hub, TokenKind::Agent, DurationMs(0));
+    let fact = requests::enrolment(&body, now, token.digest())?;
+    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
+    let id = committed.index;
+    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| Enrolment::of(id, e, now)));
+    // This node may not have applied the event yet.
+    let mut enrolment = known.unwrap_or_else(|| Enrolment::of(id, &EnrolmentRecord::new(fact), now));
+    enrolment.token = (!committed.replayed).then(|| token.encode());
     Ok(request.created(&committed, None, &enrolment))
 }
 
-/// Creates a one-time token that carries the addresses of the cluster's nodes. Returns it with its expiry time.
+/// Creates a token that carries the addresses of the cluster's nodes. Returns it with its expiry time.
 pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timestamp) {
     let address = |addresses: &Addresses| match kind {
         TokenKind::Agent => addresses.agents.clone(),
@@ -132,28 +135,27 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
 
 /// Drains an agent.
 ///
-/// The agent finishes its current shards and receives no new ones.
+/// The agent finishes its current shards and receives no new ones until the drain is lifted, even if it restarts. An
+/// offline agent can be drained too.
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
-    requests::reason(&body)?;
-    let missing = || Problem::not_found(format!("agent {id}"));
-    let agent: AgentId = id.parse().map_err(|_| missing())?;
-    request.wait_for_consistency().await?;
-    let known = request.hub().read(|w| w.agents.get(agent).map(|a| (a.epoch, a.session.map(|s| s.draining))));
-    let (epoch, session) = known.ok_or_else(missing)?;
-    let mut replayed = request.earlier_commit(&body)?.is_some();
-    match session {
-        _ if replayed => {}
-        None => {
-            let reason = format!("agent {agent} is offline");
-            return Err(Rejection::InvalidTransition { asked: "drain".into(), reason }.into());
-        }
-        Some(true) => {}
-        Some(false) => replayed = request.commit(&body, AgentDraining { agent, epoch }).await?.replayed,
-    }
-    changed(&request, agent, replayed)
+    let reason = requests::reason(&body)?;
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let committed = request.commit(&body, AgentDrained { agent, reason }).await?;
+    changed(&request, agent, committed.replayed)
+}
+
+/// Lifts the drain of an agent.
+///
+/// The agent receives shards again, unless it is shutting down.
+#[utoipa::path(post, path = "/v1/agents/{id}/undrain", operation_id = "undrainAgent", tag = "agents",
+    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let committed = request.commit(&serde_json::Value::Null, AgentUndrained { agent }).await?;
+    changed(&request, agent, committed.replayed)
 }
 
 /// Responds with the agent's state after a change.

@@ -11,6 +11,7 @@ mod cluster;
 mod convergence;
 mod diff;
 pub(super) mod docs;
+mod enrolments;
 mod events;
 mod explain;
 mod health;
@@ -95,8 +96,10 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(agents::list))
         .routes(routes!(agents::summary))
         .routes(routes!(agents::show))
-        .routes(routes!(agents::enrol))
+        .routes(routes!(agents::enrol, enrolments::list))
+        .routes(routes!(enrolments::revoke))
         .routes(routes!(agents::drain))
+        .routes(routes!(agents::undrain))
         .routes(routes!(agents::quarantine))
         .routes(routes!(agents::release))
         .routes(routes!(agents::remove))

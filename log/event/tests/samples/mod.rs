@@ -99,10 +99,14 @@ pub fn events() -> Vec<Event> {
         EnrolmentCreated {
             provider: ProviderId(12),
             anchor: false,
-            expires_at: Timestamp(1_795_428_900_000),
+            name: Some("slurm".into()),
+            expires_at: Some(Timestamp(1_795_428_900_000)),
+            uses_max: Some(500),
             token_digest: digest(1),
         }
         .into(),
+        EnrolmentRevoked { enrolment: EventIndex(30) }.into(),
+        EnrolmentForgotten { enrolment: EventIndex(30) }.into(),
         AgentEnrolled { provider: ProviderId(12), anchor: false, public_key: [2; 32], enrolment: EventIndex(30) }
             .into(),
         AgentJoined {
@@ -112,6 +116,7 @@ pub fn events() -> Vec<Event> {
             epoch: 4,
             slots: 8,
             capabilities: Capabilities {
+                host: "node17".into(),
                 cpu_class: "avx2".into(),
                 gpu: Some("h100".into()),
                 mem_bytes: 16 << 30,
@@ -123,7 +128,10 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         AgentDraining { agent, epoch: 4 }.into(),
+        AgentDrained { agent, reason: Some("new disk".into()) }.into(),
+        AgentUndrained { agent }.into(),
         AgentLost { agent, epoch: 4, reason: LostReason::Protocol }.into(),
+        AgentForgotten { agent }.into(),
         AgentsObserved { node, agents: vec![Observation { agent, latency_us: 81_000, load_permille: 250 }] }.into(),
         submitted().into(),
         JobCancelRequested { job, reason: Some("no longer needed".into()) }.into(),
@@ -257,9 +265,10 @@ pub fn events() -> Vec<Event> {
             reason: Some("the agents are needed elsewhere".into()),
         }
         .into(),
-        CreditPosted { agent, amount: Credits(1_500_000), reason: PostReason::Verified }.into(),
-        CreditForfeited { agent, project: ProjectId(4), amount: Credits(250_000) }.into(),
-        CreditShared { job, agent, amount: Credits(125_000) }.into(),
+        CreditPosted { agent, provider: ProviderId(12), amount: Credits(1_500_000), reason: PostReason::Verified }
+            .into(),
+        CreditForfeited { agent, provider: ProviderId(12), project: ProjectId(4), amount: Credits(250_000) }.into(),
+        CreditShared { job, agent, provider: ProviderId(12), amount: Credits(125_000) }.into(),
         PayoutRequested { provider: ProviderId(12), amount: Credits(10_000_000) }.into(),
         PayoutConfirmed {
             payout: TransferId(1900),
@@ -281,6 +290,7 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         AgentKeyReplaced { agent, replaces: [3; 32], public_key: [4; 32], signature: [[5; 32], [6; 32]] }.into(),
+        ProviderSuspended { provider: ProviderId(12) }.into(),
         StagesCompared { job, changed: Some(2) }.into(),
         VerificationChanged {
             settings: VerificationSetting::ALL.into_iter().zip([8, 15, 4, 10, 10, 50, 40]).collect(),

@@ -223,10 +223,10 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
     Ok(())
 }
 
-/// Rejects a job that no known agent could run. A new cluster that has never seen an agent accepts any job.
+/// Rejects a job that no known agent could run. A cluster that knows of no agent's capabilities accepts any job.
 fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
     let workers = world.scheduler.workers();
-    ensure(e.allow_wait || workers.classes().next().is_none() || workers.any_meets(&Demand::of_job(e)), || {
+    ensure(e.allow_wait || !workers.any_has_connected() || workers.any_meets(&Demand::of_job(e)), || {
         let (need, most) = (e.requirements.resources(), workers.capacity_max());
         let exceeds = |what: &str, need: String, most: String| {
             format!("each shard needs {need} {what}, but no agent has more than {most}")

@@ -153,6 +153,7 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     world.ledger.remove_job(id);
     world.tenants.remove_blobs_of(project, id);
     world.scheduler.remove_job(id);
+    crate::rules::agents::job_finished(world, id);
     world.batch.chosen.retain(|chosen| chosen.result.lease.job != id);
     enforce_shard_quota(world, project);
     funding::refresh(world, project);

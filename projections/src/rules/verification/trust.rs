@@ -4,7 +4,7 @@ use super::{recall, spot_checks};
 use crate::adapter::Adapters;
 use crate::agents::{Agent, Lost};
 use crate::rejection::{Admitted, Rejection, check_name};
-use crate::rules::agents::disconnect;
+use crate::rules::agents::{disconnect, restart_absence};
 use crate::rules::decide::Decider;
 use crate::verification::{Reputation, TrustLevelChange};
 use crate::world::{EndedLease, World};
@@ -14,7 +14,8 @@ use forge_event::*;
 
 /// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong…
 const STRIKES_MAX: usize = 2;
-/// …plus one for every so many connected agents, because a large provider always has a few broken machines.
+/// …plus one for every so many connected agents with a confirmed result, because a large provider always has a few broken
+/// machines. Other agents do not count, since a reusable token enrols any number of them for free.
 const AGENTS_PER_STRIKE: usize = 50;
 /// Maximum number of a provider's connected agents that are quarantined at once, and likewise of its disconnected ones.
 const SUSPECTS_MAX: usize = 1024;
@@ -40,9 +41,11 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     let last_dispute = || world.verification.spot_checks().last_dispute(agent);
     let cause = (request.map(|(index, _)| *index))
         .or(batch.failing.get(&agent).copied().filter(|_| reason == TrustReason::Failing))
+        .or(batch.arrivals.get(&agent).copied().filter(|_| reason == TrustReason::Suspended))
         .or(batch.trust_cause)
         .or_else(|| last_dispute().map(|last| last.received));
     let evidence = match reason {
+        TrustReason::Suspended if batch.arrivals.contains_key(&agent) => None,
         TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => batch.proof,
         TrustReason::Outvoted | TrustReason::Refuted => {
             last_dispute().map(|last| (last.received, ShardId { job: last.lease.job, shard: last.lease.shard }))
@@ -55,6 +58,7 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
     world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_holdback_frozen());
     sync_lease_limit(world, agent);
+    restart_absence(world, agent);
 }
 
 /// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
@@ -100,8 +104,8 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
 
 pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Removed, e.reason);
-    disconnect(world, e.agent, false);
     world.agents.retire_anchor(e.agent);
+    disconnect(world, e.agent, false);
     recall::recall_everything(world, e.agent, adapters);
 }
 
@@ -140,6 +144,33 @@ pub fn grant_requests(d: &mut Decider<'_>) {
     }
 }
 
+pub fn provider_suspended(world: &mut World, e: &ProviderSuspended) {
+    world.batch.because(world.batch.trust_cause);
+    world.verification.trust_mut().suspend_provider(e.provider, world.batch.index);
+}
+
+/// Notes an agent that has just connected, if its provider is suspended.
+pub fn joined(world: &mut World, agent: AgentId) {
+    if is_due_for_suspension(world, agent) {
+        world.batch.arrivals.insert(agent, world.batch.index);
+    }
+}
+
+fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
+    let (agent, trust) = (&world.agents[id], world.verification.trust());
+    trust.suspension(agent.provider).is_some() && !agent.anchor && trust[id].lease_limit() > 0
+}
+
+/// Suspends the agents of suspended providers as they connect. Otherwise such a provider would carry on with new agents,
+/// or with some that it had enrolled in advance.
+pub fn suspend_arrivals(d: &mut Decider<'_>) {
+    for agent in d.world.batch.arrivals.clone().into_keys() {
+        if is_due_for_suspension(d.world, agent) {
+            d.emit(AgentQuarantined { agent, reason: TrustReason::Suspended });
+        }
+    }
+}
+
 /// Quarantines agents that keep failing where others succeed.
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
     for agent in d.world.batch.failing.clone().into_keys() {
@@ -167,22 +198,22 @@ pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
 /// Quarantines the other agents of the provider of one that was proven wrong, or suspends them after repeated strikes.
 pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u32) {
     let world = &*d.world;
-    let is_sibling = |other: &Agent| other.provider == world.agents[culprit].provider && !other.anchor;
-    let mut siblings: Vec<AgentId> =
-        world.agents.connected().filter(|id| is_sibling(&world.agents[*id])).take(SUSPECTS_MAX).collect();
-    let is_repeat = strikes as usize >= STRIKES_MAX + siblings.len() / AGENTS_PER_STRIKE;
+    let (provider, trust) = (world.agents[culprit].provider, world.verification.trust());
+    let is_sibling = |other: &Agent| other.provider == provider && !other.anchor;
+    let connected = || world.agents.connected().filter(|id| is_sibling(&world.agents[*id]));
+    let confirmed_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
+    let is_repeat = strikes as usize >= STRIKES_MAX + confirmed_count / AGENTS_PER_STRIKE;
+    let is_affected = |id: &AgentId| !trust[*id].is_suspect() || is_repeat && trust[*id].lease_limit() > 0;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
     let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;
     let absent = world.agents.iter().filter(|(_, other)| is_sibling(other) && other.lost.is_some_and(is_recent));
-    siblings
-        .extend(absent.map(|(id, _)| id).filter(|id| !world.verification.trust().is_removed(*id)).take(SUSPECTS_MAX));
+    let absent = absent.map(|(id, _)| id).filter(is_affected).take(SUSPECTS_MAX);
+    let siblings: Vec<AgentId> = connected().filter(is_affected).take(SUSPECTS_MAX).chain(absent).collect();
+    if is_repeat && trust.suspension(provider).is_none() {
+        d.emit(ProviderSuspended { provider });
+    }
+    let reason = if is_repeat { TrustReason::Suspended } else { TrustReason::Provider };
     for agent in siblings {
-        let reputation = &d.world.verification.trust()[agent];
-        if !reputation.is_suspect() || is_repeat && reputation.lease_limit() > 0 {
-            d.emit(AgentQuarantined {
-                agent,
-                reason: if is_repeat { TrustReason::Suspended } else { TrustReason::Provider },
-            });
-        }
+        d.emit(AgentQuarantined { agent, reason });
     }
 }

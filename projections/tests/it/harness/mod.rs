@@ -209,7 +209,7 @@ impl Hub {
     fn enrol(&mut self, provider: ProviderId, anchor: bool) -> AgentId {
         let token_digest = Digest::of(&self.batches.to_le_bytes());
         let expires_at = self.now.after(DurationMs(60_000));
-        let fact = self.api_fact(EnrolmentCreated { provider, anchor, expires_at, token_digest });
+        let fact = self.api_fact(EnrolmentCreated::single_use(provider, anchor, expires_at, token_digest));
         let enrolment = self.batch(vec![fact]).expect("the fact should be admitted");
         let public_key = Digest::of(&self.batches.to_le_bytes()).0;
         let fact = AgentEnrolled { provider, anchor, public_key, enrolment };

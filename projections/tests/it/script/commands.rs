@@ -34,14 +34,21 @@ impl Runner {
                 }
             }
             ["enrol", kind @ ("anchor" | "agent"), name] => {
-                let provider = command.options.get("provider").copied().unwrap_or("v");
-                if !self.providers.contains_key(provider) {
-                    let id = self.hub.provider();
-                    self.providers.insert(provider.into(), id);
-                }
-                let provider = self.providers[provider];
+                let provider = self.provider(command);
                 let id = if kind == "anchor" { self.hub.agent(provider) } else { self.hub.untrusted_agent(provider) };
                 self.agents.insert(name.into(), id);
+            }
+            ["create", "token", name, ..] => {
+                let fact = EnrolmentCreated {
+                    provider: self.provider(command),
+                    anchor: command.has("anchor"),
+                    name: None,
+                    expires_at: command.options.get("ttl").map(|ttl| self.hub.now.after(DurationMs(milliseconds(ttl)))),
+                    uses_max: command.options.get("uses").map(|uses| uses.parse().unwrap()),
+                    token_digest: Digest::of(name.as_bytes()),
+                };
+                self.tokens.insert(name.into(), EventIndex(self.hub.leader.head.events + 1));
+                self.commit(vec![self.hub.api_fact(fact)]);
             }
             ["plan" | "reduce", job] => {
                 let effect = self.hub.effect(self.jobs[job]);
@@ -53,6 +60,12 @@ impl Runner {
             _ => return false,
         }
         true
+    }
+
+    /// Returns the provider that a command names, creating it if necessary.
+    fn provider(&mut self, command: &Command<'_>) -> ProviderId {
+        let name = command.options.get("provider").copied().unwrap_or("v");
+        *self.providers.entry(name.into()).or_insert_with(|| self.hub.provider())
     }
 
     /// Returns the facts for a command. `index` is the log index that the first fact will get.
@@ -98,6 +111,18 @@ impl Runner {
                 self.hub.api_fact(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
 
+            ["enrol", agent, "with", token] => {
+                self.agents.insert(agent.into(), AgentId::from_event(index));
+                let enrolment = self.tokens[token];
+                let known = self.hub.leader.agents.enrolments().get(enrolment);
+                let provider = known.map(|known| known.provider).unwrap_or_default();
+                AgentEnrolled { provider, anchor: false, public_key: Digest::of(agent.as_bytes()).0, enrolment }.into()
+            }
+            ["revoke", "token", token] => self.hub.api_fact(EnrolmentRevoked { enrolment: self.tokens[token] }),
+            ["drain", agent] => {
+                self.hub.api_fact(AgentDrained { agent: self.agents[agent], reason: command.text("reason") })
+            }
+            ["undrain", agent] => self.hub.api_fact(AgentUndrained { agent: self.agents[agent] }),
             ["configure", "verification"] => {
                 let named =
                     VerificationSetting::ALL.into_iter().filter(|setting| command.text(setting.name()).is_some());

@@ -17,6 +17,7 @@ pub struct Runner {
     agents: BTreeMap<String, AgentId>,
     projects: BTreeMap<String, ProjectId>,
     providers: BTreeMap<String, ProviderId>,
+    tokens: BTreeMap<String, EventIndex>,
     transcript: Vec<String>,
 }
 
@@ -62,6 +63,8 @@ fn milliseconds(text: &str) -> u64 {
     match unit {
         "ms" => number,
         "s" => number * 1000,
+        "h" => number * 3_600_000,
+        "d" => number * 86_400_000,
         _ => panic!("invalid duration `{text}`"),
     }
 }
@@ -78,6 +81,7 @@ impl Runner {
             agents: BTreeMap::new(),
             projects: BTreeMap::new(),
             providers: BTreeMap::new(),
+            tokens: BTreeMap::new(),
             transcript: Vec::new(),
         }
     }

@@ -89,6 +89,8 @@ impl Runner {
             "agent.proven_wrong" => {
                 format!("{job} for {}/{}, strike {}", self.name_of(&text("job")), text("shard"), text("strike"))
             }
+            "agent.forgotten" | "provider.suspended" => job,
+            "enrolment.forgotten" => format!("token {}", text("enrolment")),
             "agent.released" => format!("{job} is {}, {}", text("to"), text("reason")),
             "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
             _ => e.data.to_json(),
@@ -135,6 +137,10 @@ impl Runner {
                     chain.position()
                 )
             }
+            ["verdict", name] => match world.verification.trust().last_verdict(self.agents[name]) {
+                Some(index) => format!("the last verdict against {name} is event {index}"),
+                None => format!("there is no verdict against {name}"),
+            },
             ["key", key] => {
                 let project = world.tenants.idempotency_scope(Some(self.hub.key));
                 match world.tenants.prior_request(project, Digest::of(key.as_bytes()), self.hub.now) {

@@ -106,7 +106,7 @@ impl TestHub {
         let hubs = vec![self.address.clone()];
         let token = Token { kind: TokenKind::Agent, cluster: self.handle.cluster(), secret, hubs };
         let expires_at = self.handle.clock().now().after(DurationMs(600_000));
-        self.commit(EnrolmentCreated { provider, anchor: true, expires_at, token_digest: token.digest() }).await;
+        self.commit(EnrolmentCreated::single_use(provider, true, expires_at, token.digest())).await;
         token.encode()
     }
 

@@ -1,0 +1,105 @@
+//! `forge agent run` as a member of a fleet.
+
+use super::{Home, Running};
+use serde_json::json;
+use std::io::{BufRead, BufReader, Read};
+use std::process::{ChildStderr, Command, Stdio};
+
+/// A hub without agents, and a reusable token.
+struct Fleet {
+    home: Home,
+    hub: Running,
+    token: String,
+    token_id: String,
+}
+
+impl Fleet {
+    fn start() -> Fleet {
+        let home = Home::new();
+        let hub = start_hub(&home);
+        home.json(&["provider", "create", "fleet"]);
+        let invite = home.json(&["agents", "invite", "--provider", "fleet", "--reusable", "--name", "pool"]);
+        let text = |field: &str| invite[field].as_str().expect("a token has this field").to_owned();
+        Fleet { token: text("token"), token_id: text("id"), home, hub }
+    }
+}
+
+fn start_hub(home: &Home) -> Running {
+    let mut hub =
+        home.start(&["dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", &home.path("hub"), "-o", "json"]);
+    hub.line();
+    hub
+}
+
+/// Starts an agent, and returns it with its log.
+fn start_agent(home: &Home, arguments: &[&str]) -> (Running, BufReader<ChildStderr>) {
+    let mut agent = home.start_with_log(&[&["agent", "run", "--slots", "1"], arguments].concat(), Stdio::piped());
+    let log = BufReader::new(agent.child.stderr.take().expect("stderr is piped"));
+    (agent, log)
+}
+
+#[test]
+fn one_token_starts_agents_until_it_is_revoked() {
+    let Fleet { home, hub: _hub, token, token_id } = Fleet::start();
+    let (data, file) = (home.path("agent"), home.path("token"));
+    std::fs::write(&file, format!("{token}\n")).expect("the token can be written");
+    let kept = ["--token-file", &file, "--data", &data, "--hostname", "node17"];
+    let (mut agent, mut log) = start_agent(&home, &kept);
+    let (mut brief, _log) = start_agent(&home, &["--token", &token, "--exit-when-idle", "1ms"]);
+    let id = agent.line()["agent"].clone();
+    assert_ne!(brief.line()["agent"], id);
+    assert_eq!(brief.child.wait().expect("an idle agent exits").code(), Some(0));
+    home.run(&["agent", "run", "--data", &data]).with(7).and_error("another agent is running");
+
+    let hangup = Command::new("kill").args(["-HUP", &agent.child.id().to_string()]).status().expect("kill runs");
+    assert!(hangup.success(), "kill failed: {hangup}");
+    home.run(&["submit", "null", "shards=3", "--wait"]).with(0);
+    assert_eq!(home.json(&["agents", "drain", "node17", "--reason", "new disk"])["id"], id);
+    assert_eq!(agent.stop_with("-TERM"), Some(0));
+    let mut lines = String::new();
+    log.read_to_string(&mut lines).expect("the log is text");
+    for expected in ["enrolled", "connected", "draining: asked to stop", "stopped: drained", "completed=3"] {
+        assert!(lines.contains(expected), "`{expected}` not found in: {lines}");
+    }
+    assert!(!lines.contains("ERROR"), "an orderly stop logged an error: {lines}");
+
+    let revoked = home.json(&["agents", "revoke-token", &token_id]);
+    assert_eq!((&revoked["state"], &revoked["uses"], &revoked["name"]), (&json!("revoked"), &json!(2), &json!("pool")));
+    assert_eq!(home.json(&["agents", "tokens", "--state", "revoked"])["data"], json!([revoked]));
+    home.run(&["agent", "run", "--token", &token]).with(6).and_error("revoked");
+
+    let (mut again, _log) = start_agent(&home, &kept);
+    assert_eq!(again.line()["agent"], id, "a restart keeps the identity, and does not need the token");
+    let shown = home.json(&["agents", "show", "node17"]);
+    assert_eq!((&shown["state"], &shown["drain"]["reason"]), (&json!("draining"), &json!("new disk")));
+    assert_eq!(home.json(&["agents", "undrain", "node17"])["state"], "ready");
+}
+
+#[test]
+fn agent_that_the_hub_does_not_know_enrols_again() {
+    let Fleet { home, hub: _hub, token, .. } = Fleet::start();
+    let data = home.path("agent");
+    let first = home.json(&["agent", "enrol", &token, "--data", &data])["agent"].clone();
+    // With a new key, the agent is as unknown to the hub as a forgotten one.
+    let key = std::path::Path::new(&data).join("agent.key");
+    std::fs::remove_file(&key).expect("the key can be removed");
+    forge_agent::Identity::generate().save(&key).expect("the key can be saved");
+    home.run(&["agent", "run", "--data", &data]).with(6).and_error("--token");
+    let (mut agent, _log) = start_agent(&home, &["--data", &data, "--token", &token]);
+    assert_ne!(agent.line()["agent"], first);
+}
+
+#[test]
+fn agents_say_that_they_need_udp_and_wait_for_their_hub() {
+    let Fleet { home, hub, token, .. } = Fleet::start();
+    let data = home.path("agent");
+    home.json(&["agent", "enrol", &token, "--data", &data]);
+    let address = token.parse::<forge_protocol::Token>().expect("a token").hubs.remove(0).address;
+    assert_eq!(hub.stop_with("-TERM"), Some(0));
+    for (agent, log) in [start_agent(&home, &["--data", &data]), start_agent(&home, &["--token", &token])] {
+        let mut lines = log.lines().map_while(Result::ok);
+        let line = lines.find(|line| line.contains("will keep trying")).expect("the agent says what is wrong");
+        assert!(line.contains(&address) && line.contains("UDP"), "{line}");
+        assert_eq!(agent.stop_with("-TERM"), Some(0));
+    }
+}

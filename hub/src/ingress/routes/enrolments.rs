@@ -1,0 +1,46 @@
+//! Listing and revoking enrolment tokens. They are created in [`super::agents::enrol`].
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::Problem;
+use forge_api::agent::{Enrolment, EnrolmentState};
+use forge_api::page::{Page, PageParams};
+use forge_event::*;
+use serde_json::Value;
+
+/// Lists enrolment tokens, without their secrets.
+///
+/// A token is listed until a day after it was spent, expired or revoked.
+#[utoipa::path(get, path = "/v1/agents/enrolments", operation_id = "listEnrolments", tag = "agents",
+    params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
+        PageParams),
+    responses((status = 200, body = Page<Enrolment>)), security(("key" = ["agents:admin"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["state", "provider"], false)?;
+    let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
+    let states = request.parameter_list_of("state", &EnrolmentState::ALL.map(EnrolmentState::name))?;
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let tokens = paging.in_order(world.agents.enrolments().iter()).filter(|(id, _)| paging.includes(id.0));
+        let tokens = tokens.filter(|(_, e)| provider.is_none_or(|p| e.provider == p));
+        let tokens = tokens.filter(|(_, e)| states.as_ref().is_none_or(|s| s.contains(&e.state(now).name())));
+        Ok(paging.page_of(tokens.map(|(id, e)| (id.0, Enrolment::of(id, e, now))), world.head.events))
+    })
+}
+
+/// Revokes an enrolment token permanently.
+///
+/// Agents that have already enrolled with it keep working.
+#[utoipa::path(delete, path = "/v1/agents/enrolments/{id}", operation_id = "revokeEnrolment", tag = "agents",
+    params(("id" = String, Path)), responses((status = 200, body = Enrolment)), security(("key" = ["agents:admin"])))]
+pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("enrolment token {id}"));
+    let enrolment = EventIndex(id.parse().map_err(|_| missing())?);
+    let committed = request.commit(&Value::Null, EnrolmentRevoked { enrolment }).await?;
+    let revoked = request.hub().read(|w| Some(Enrolment::of(enrolment, w.agents.enrolments().get(enrolment)?, w.at)));
+    Ok(request.respond_committed(StatusCode::OK, &committed, &revoked.ok_or_else(missing)?))
+}

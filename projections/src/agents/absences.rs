@@ -1,0 +1,51 @@
+//! Offline agents, by what has to happen before they are forgotten.
+
+use crate::cluster::Deadline;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// For how long an offline agent stays in the state.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub(crate) enum Kept {
+    Until(Deadline),
+    /// At least until this job, which may refer to it, has finished.
+    ForJob(JobId),
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub(crate) struct Absences {
+    kept: CowMap<AgentId, Kept>,
+    by_deadline: CowMap<(Deadline, AgentId), ()>,
+    by_job: CowMap<(JobId, AgentId), ()>,
+}
+
+impl_root!(Absences { kept, by_deadline, by_job });
+
+impl Absences {
+    /// Returns the next agent to forget, and when.
+    pub fn next_to_forget(&self) -> Option<(Deadline, AgentId)> {
+        self.by_deadline.first_key().copied()
+    }
+
+    pub fn kept_for(&self, job: JobId) -> Vec<AgentId> {
+        self.by_job.of(job).map(|(agent, ())| *agent).collect()
+    }
+
+    /// Replaces an agent's entry. Without one, it is not forgotten.
+    pub fn set(&mut self, id: AgentId, kept: Option<Kept>) {
+        let old = match kept {
+            Some(kept) => self.kept.insert(id, kept),
+            None => self.kept.remove(&id),
+        };
+        for (entry, is_member) in [(old, false), (kept, true)] {
+            match entry {
+                Some(Kept::Until(deadline)) => self.by_deadline.set_member((deadline, id), is_member),
+                Some(Kept::ForJob(job)) => self.by_job.set_member((job, id), is_member),
+                None => {}
+            }
+        }
+    }
+}

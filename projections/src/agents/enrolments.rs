@@ -1,0 +1,170 @@
+//! Enrolment tokens. The state has only their digests.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use alloc::string::String;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// How long a token stays listed once it no longer works. This also covers replays of the request that created it.
+const ENDED_KEPT: DurationMs = DurationMs(86_400_000);
+
+named! {
+    /// Whether an enrolment token can be used, and if not, why.
+    pub enum EnrolmentState {
+        Active = "active",
+        Spent = "spent",
+        Expired = "expired",
+        Revoked = "revoked",
+    }
+}
+
+/// A token with which agents enrol.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Enrolment {
+    pub provider: ProviderId,
+    pub anchor: bool,
+    pub name: Option<String>,
+    pub expires_at: Option<Timestamp>,
+    /// `None` if any number of agents may use it.
+    pub uses_max: Option<u32>,
+    pub use_count: u64,
+    is_revoked: bool,
+    token_digest: Digest,
+    /// When it stops or stopped working, unless it may work forever.
+    ends_at: Option<Timestamp>,
+}
+
+impl Enrolment {
+    /// Returns the record of an unused token.
+    pub fn new(
+        EnrolmentCreated { provider, anchor, name, expires_at, uses_max, token_digest }: EnrolmentCreated,
+    ) -> Self {
+        let (use_count, is_revoked, ends_at) = (0, false, None);
+        Enrolment { provider, anchor, name, expires_at, uses_max, use_count, is_revoked, token_digest, ends_at }
+    }
+
+    /// Returns whether it was created for more than one agent.
+    pub fn is_reusable(&self) -> bool {
+        self.uses_max != Some(1)
+    }
+
+    pub fn state(&self, at: Timestamp) -> EnrolmentState {
+        if self.is_revoked {
+            EnrolmentState::Revoked
+        } else if self.is_spent() {
+            EnrolmentState::Spent
+        } else if self.expires_at.is_some_and(|expiry| expiry <= at) {
+            EnrolmentState::Expired
+        } else {
+            EnrolmentState::Active
+        }
+    }
+
+    fn is_spent(&self) -> bool {
+        self.uses_max.is_some_and(|max| self.use_count >= max.into())
+    }
+}
+
+/// The tokens that work, or did until recently. Each is identified by its `enrolment.created` event.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Enrolments {
+    enrolments: CowMap<EventIndex, Enrolment>,
+    by_token: CowMap<Digest, EventIndex>,
+    by_end: CowMap<(Timestamp, EventIndex), ()>,
+}
+
+impl_root!(Enrolments { enrolments, by_token, by_end });
+
+impl Enrolments {
+    pub fn get(&self, id: EventIndex) -> Option<&Enrolment> {
+        self.enrolments.get(&id)
+    }
+
+    /// Returns all tokens, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (EventIndex, &Enrolment)> {
+        self.enrolments.iter().map(|(id, enrolment)| (*id, enrolment))
+    }
+
+    /// Returns the token that has this digest.
+    pub fn with_token(&self, token: &Digest) -> Option<(EventIndex, &Enrolment)> {
+        let id = *self.by_token.get(token)?;
+        Some((id, self.get(id)?))
+    }
+
+    /// Returns the next token to forget, and when.
+    pub(crate) fn next_to_forget(&self) -> Option<(Timestamp, EventIndex)> {
+        self.by_end.first_key().map(|(end, id)| (end.after(ENDED_KEPT), *id))
+    }
+
+    pub(super) fn admit_new(&self, e: &EnrolmentCreated, at: Timestamp) -> Admitted {
+        e.name.iter().try_for_each(|name| check_name("/name", name))?;
+        // A reusable token ends up in machine images and job scripts, and whoever has an anchor decides what is correct.
+        ensure(!e.anchor || e.uses_max == Some(1), || {
+            Rejection::out_of_range("/anchor", "a reusable token cannot enrol anchors; create a token for each anchor")
+        })?;
+        let is_usable = e.expires_at.is_none_or(|expiry| expiry > at) && e.uses_max != Some(0);
+        ensure(is_usable && !self.by_token.contains(&e.token_digest), || {
+            Rejection::internal("an enrolment needs a new token that can still be used")
+        })
+    }
+
+    /// Returns the token with which an agent enrols, if it may.
+    pub(super) fn admit_use(&self, e: &AgentEnrolled, at: Timestamp) -> Result<&Enrolment, Rejection> {
+        let enrolment = self.get(e.enrolment).ok_or(Rejection::TokenUnknown)?;
+        match enrolment.state(at) {
+            EnrolmentState::Active => {}
+            EnrolmentState::Spent => return Err(Rejection::EnrolmentSpent),
+            EnrolmentState::Expired | EnrolmentState::Revoked => return Err(Rejection::TokenUnknown),
+        }
+        ensure((enrolment.provider, enrolment.anchor) == (e.provider, e.anchor), || {
+            Rejection::internal("the agent does not match its enrolment")
+        })?;
+        Ok(enrolment)
+    }
+
+    pub(super) fn create(&mut self, id: EventIndex, e: &EnrolmentCreated) {
+        self.enrolments.insert(id, Enrolment::new(e.clone()));
+        self.by_token.insert(e.token_digest, id);
+        if let Some(expiry) = e.expires_at {
+            self.end_by(id, expiry);
+        }
+    }
+
+    /// Counts a use, and returns whether the token is reusable.
+    pub(super) fn record_use(&mut self, id: EventIndex, at: Timestamp) -> bool {
+        let enrolment = self.enrolment_mut(id);
+        enrolment.use_count += 1;
+        let is_reusable = enrolment.is_reusable();
+        if enrolment.is_spent() {
+            self.end_by(id, at);
+        }
+        is_reusable
+    }
+
+    pub(super) fn revoke(&mut self, id: EventIndex, at: Timestamp) {
+        self.enrolment_mut(id).is_revoked = true;
+        self.end_by(id, at);
+    }
+
+    pub(super) fn forget(&mut self, id: EventIndex) {
+        let enrolment = self.enrolments.remove(&id).expect("only known tokens are forgotten");
+        self.by_token.remove(&enrolment.token_digest);
+        self.by_end.remove(&(enrolment.ends_at.expect("only tokens that have ended are forgotten"), id));
+    }
+
+    /// Records that a token stops working at `at`, unless it does so earlier.
+    fn end_by(&mut self, id: EventIndex, at: Timestamp) {
+        let enrolment = self.enrolment_mut(id);
+        let end = enrolment.ends_at.map_or(at, |end| end.min(at));
+        if let Some(old) = enrolment.ends_at.replace(end) {
+            self.by_end.remove(&(old, id));
+        }
+        self.by_end.insert((end, id), ());
+    }
+
+    fn enrolment_mut(&mut self, id: EventIndex) -> &mut Enrolment {
+        self.enrolments.get_mut(&id).expect("events refer only to known tokens")
+    }
+}
