@@ -35,6 +35,7 @@ mod shortage;
 mod snapshot;
 mod store;
 mod types;
+mod witness;
 
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
@@ -45,7 +46,7 @@ pub use crate::log::{
 pub use crate::machine::{CommittedBatch, FrozenState, Machine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
-pub use crate::role::{PeerStatus, Role, RoleState, Status};
+pub use crate::role::{Health, LAG_ENTRIES_MAX, PeerStatus, Role, RoleState, Status};
 pub use crate::runtime::seed_this_thread;
 pub use crate::shortage::is_shortage;
 pub use crate::snapshot::{SnapshotReader, SnapshotWriter, is_snapshot};

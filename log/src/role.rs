@@ -1,7 +1,13 @@
 //! Node roles, and the cluster status as seen from one node.
 
 use forge_event::{EventIndex, NodeId, Term};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+
+/// A node that is more than this many entries behind is lagging.
+pub const LAG_ENTRIES_MAX: u64 = 1000;
+/// A member that has not responded for this long is lost, and one that has made no progress is stalled.
+const PATIENCE_MS: u64 = 2000;
 
 /// A node's role in the current term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,10 +66,51 @@ pub struct Status {
     pub changing: bool,
     /// A snapshot was installed, and the segments before it have not been fetched yet.
     pub incomplete: bool,
+    /// This node was rolled back, and does not vote until it has caught up with a leader.
+    pub repairing: bool,
     /// Disk space is low, so appends are rejected or delayed.
     pub storage_degraded: bool,
     /// Event ranges that are unavailable on this node because their segment is damaged or missing.
     pub damaged: Vec<(EventIndex, EventIndex)>,
+}
+
+impl Status {
+    /// Returns how well a member replicates the log. Only the leader knows.
+    pub fn health(&self, member: &PeerStatus) -> Health {
+        let Some(silent_ms) = member.silent_ms(&self.role) else { return Health::Unknown };
+        // Progress is not visible while a member receives a snapshot.
+        let needs_snapshot = member.matched < self.purged;
+        match member.heard_ms {
+            _ if member.node == self.node => Health::Healthy,
+            _ if silent_ms > PATIENCE_MS => Health::Lost,
+            None => Health::Unknown,
+            Some(_) if needs_snapshot => Health::Lagging,
+            Some(_) if member.stalled_ms > PATIENCE_MS => Health::Stalled,
+            Some(_) if member.lag > Some(LAG_ENTRIES_MAX) => Health::Lagging,
+            Some(_) => Health::Healthy,
+        }
+    }
+
+    /// Returns how many more voters can fail without interrupting writes, or `None` unless this node is the leader.
+    pub fn failure_tolerance(&self) -> Option<u64> {
+        self.role.leads()?;
+        let voters = || self.members.iter().filter(|member| member.voter);
+        let healthy = voters().filter(|member| self.health(member) == Health::Healthy).count();
+        Some(healthy.saturating_sub(voters().count() / 2 + 1) as u64)
+    }
+}
+
+/// How well a member replicates the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Health {
+    Healthy,
+    /// Far behind, but catching up.
+    Lagging,
+    /// Responds to heartbeats, but stores no entries.
+    Stalled,
+    /// Does not respond.
+    Lost,
+    Unknown,
 }
 
 /// A member as seen from this node.
@@ -78,6 +125,8 @@ pub struct PeerStatus {
     pub lag: Option<u64>,
     /// Time since the member's last heartbeat response, or `None` if it has never responded to this leader.
     pub heard_ms: Option<u64>,
+    /// How long the member has been responding without storing any of the entries that it lacks.
+    pub stalled_ms: u64,
 }
 
 impl PeerStatus {

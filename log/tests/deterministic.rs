@@ -5,6 +5,8 @@
 mod disk;
 #[path = "support/machine.rs"]
 mod machine;
+#[path = "support/rollback.rs"]
+mod rollback;
 
 use bytes::Bytes;
 use disk::VirtualDisk;

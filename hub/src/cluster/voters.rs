@@ -5,14 +5,14 @@
 //! is lost or another node joins.
 
 use forge_event::NodeId;
-use forge_log::{PeerStatus, Status};
+use forge_log::{Health, PeerStatus, Status};
 use std::collections::BTreeSet;
 
 /// A learner can be promoted only if it has responded to a heartbeat this recently.
 const HEARD_MS_MAX: u64 = 1_000;
 /// A learner can be promoted only if it is at most this many entries behind.
 const LAG_MAX: u64 = 64;
-/// A voter that is silent for this long can be replaced by a reserve node.
+/// A voter that is silent or stalled for this long can be replaced by a reserve node.
 const LOST_MS: u64 = 5_000;
 
 /// A node's priority for a voting seat, highest first.
@@ -28,11 +28,12 @@ enum Priority {
 fn priority(member: &PeerStatus, status: &Status) -> Option<Priority> {
     let silent_ms = member.silent_ms(&status.role).unwrap_or(0);
     let is_ready = member.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
+        && member.stalled_ms <= HEARD_MS_MAX
         && member.matched.is_some()
         && member.lag.is_some_and(|lag| lag <= LAG_MAX);
     match member.voter {
         true if member.node == status.node => Some(Priority::Leader),
-        true if silent_ms > LOST_MS => Some(Priority::LostVoter),
+        true if silent_ms.max(member.stalled_ms) > LOST_MS => Some(Priority::LostVoter),
         true => Some(Priority::Voter),
         false => is_ready.then_some(Priority::Ready),
     }
@@ -59,10 +60,10 @@ pub fn reserve(status: &Status, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> 
     ready.map(|m| m.node).filter(|node| !chosen.contains(node)).collect()
 }
 
-/// Returns the eligible voter with the most up-to-date log, other than this node.
+/// Returns the eligible voter with the most up-to-date log, other than this node. Healthy ones come first.
 pub fn successor(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let others = status.members.iter().filter(|m| m.voter && m.node != status.node && can_lead(m.node));
-    others.max_by_key(|m| m.matched).map(|m| m.node)
+    others.max_by_key(|m| (status.health(m) == Health::Healthy, m.matched)).map(|m| m.node)
 }
 
 #[cfg(test)]
@@ -71,8 +72,8 @@ mod tests {
     use forge_log::{Role, RoleState};
     use tokio::time::{Duration, Instant};
 
-    /// Parses a cluster description: `1` is a voter, `1-` a lost voter, `1r` a caught-up learner, `1l` a lagging
-    /// learner and `1x` a node that never started. The first node is the leader.
+    /// Parses a cluster description: `1` is a voter, `1-` a lost voter, `1s` a stalled voter, `1r` a caught-up
+    /// learner, `1l` a lagging learner and `1x` a node that never started. The first node is the leader.
     fn status(words: &str) -> Status {
         let since = Instant::now() - Duration::from_mins(1);
         let member = |word: &str| {
@@ -80,12 +81,14 @@ mod tests {
             let node = NodeId(word.trim_end_matches(kind).parse().expect("a number"));
             let (matched, lag, heard_ms) = match kind {
                 "" | "r" => (Some(9), Some(0), Some(50)),
+                "s" => (Some(8), Some(1), Some(50)),
                 "l" => (Some(1), Some(5_000), Some(50)),
                 "-" => (Some(9), Some(0), Some(8_000)),
                 "x" => (None, Some(10), None),
                 other => panic!("unknown suffix: {other}"),
             };
-            PeerStatus { node, address: "a".into(), voter: matches!(kind, "" | "-"), matched, lag, heard_ms }
+            let (voter, stalled_ms) = (matches!(kind, "" | "-" | "s"), if kind == "s" { 8_000 } else { 0 });
+            PeerStatus { node, address: "a".into(), voter, matched, lag, heard_ms, stalled_ms }
         };
         let members: Vec<PeerStatus> = words.split(' ').map(member).collect();
         let node = members[0].node;
@@ -101,6 +104,7 @@ mod tests {
             members,
             changing: false,
             incomplete: false,
+            repairing: false,
             storage_degraded: false,
             damaged: Vec::new(),
         }
@@ -138,6 +142,14 @@ mod tests {
         status.members[2].matched = Some(8);
         assert_eq!(successor(&status, |node| node.0 != 4), Some(NodeId(3)), "node 5 is not a voter");
         assert_eq!(successor(&status, |_| false), None);
+    }
+
+    #[test]
+    fn voter_that_responds_but_stores_nothing_does_not_count() {
+        assert_eq!(status("1 2 3").failure_tolerance(), Some(1));
+        assert_eq!(status("1 2 3s").failure_tolerance(), Some(0));
+        assert_eq!(status("1 2 3 4 5- 6r").failure_tolerance(), Some(1));
+        assert_eq!(chosen("1 2 3s 4r", &[]), [1, 2, 4]);
     }
 
     #[test]

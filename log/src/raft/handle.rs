@@ -195,7 +195,7 @@ impl Core {
             let leader = leader.filter(|leader| *leader != self.node.0);
             *last = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
-                let mut client = PeerClient::new(self.transport.clone(), NodeId(leader));
+                let mut client = PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(leader));
                 let rpc_timeout = Duration::from_millis(self.timing.election_ms_max);
                 if let Ok(RaftResponse::ReadIndex(Ok(index))) =
                     client.request(RaftRequest::ReadIndex, rpc_timeout).await

@@ -1,6 +1,7 @@
 //! Membership changes and cluster status.
 
 use super::Core;
+use super::replicas::Advances;
 use super::roles::Metrics;
 use crate::apply::Applier;
 use crate::log::MembershipError;
@@ -121,16 +122,17 @@ impl Core {
             applied: metrics.last_applied.as_ref().map(|id| id.index()),
             snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
             purged: metrics.purged.as_ref().map(|id| id.index()),
-            members: members.nodes().map(|(id, node)| peer(&metrics, *id, node)).collect(),
+            members: members.nodes().map(|(id, node)| peer(&metrics, &self.advances, *id, node)).collect(),
             changing: members.get_joint_config().len() > 1,
             incomplete: self.archive.is_incomplete(),
+            repairing: self.witness.is_repairing(),
             storage_degraded: self.space.is_degraded(),
             damaged: self.archive.damaged(),
         }
     }
 }
 
-fn peer(metrics: &RaftMetrics<Types>, id: u64, node: &BasicNode) -> PeerStatus {
+fn peer(metrics: &RaftMetrics<Types>, advances: &Advances, id: u64, node: &BasicNode) -> PeerStatus {
     let voter = metrics.membership_config.membership().voter_ids().any(|voter| voter == id);
     let matched = metrics.replication.as_ref().and_then(|peers| peers.get(&id)).cloned().flatten().map(|id| id.index());
     let matched =
@@ -145,5 +147,6 @@ fn peer(metrics: &RaftMetrics<Types>, id: u64, node: &BasicNode) -> PeerStatus {
         matched,
         lag: leads.then(|| end(metrics.last_log_index).saturating_sub(end(matched))),
         heard_ms: heard.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        stalled_ms: advances.stalled_ms(id),
     }
 }

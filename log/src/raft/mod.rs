@@ -4,6 +4,7 @@ mod handle;
 mod members;
 mod proposals;
 mod recover;
+mod replicas;
 mod roles;
 
 pub use recover::make_sole_voter;
@@ -20,6 +21,7 @@ use crate::rpc::server::Server;
 use crate::snapshot;
 use crate::store::{LogStore, Space};
 use crate::types::Types;
+use crate::witness::Witness;
 use forge_event::NodeId;
 use forge_network::{INBOX_LINKS_MAX, Inbox, Transport};
 use openraft::{Config, Raft, SnapshotPolicy};
@@ -63,6 +65,8 @@ struct Core {
     space: Arc<Space>,
     archive: Arc<Archive>,
     transport: Arc<dyn Transport>,
+    witness: Arc<Witness>,
+    advances: replicas::Advances,
     role: watch::Sender<Role>,
     progress: AppliedProgress,
     machine: Arc<dyn Machine>,
@@ -104,9 +108,11 @@ impl RaftLog {
             progress.clone(),
             fault.clone(),
         );
-        let config = Arc::new(config(&timing)?);
+        let witness = Arc::new(Witness::open(node, store.clone(), &*files).map_err(OpenError::Store)?);
+        let config = Arc::new(Config { enable_elect: !witness.is_repairing(), ..config(&timing)? });
         let network = Network {
             transport: transport.clone(),
+            witness: witness.clone(),
             ends: store.ends(),
             machine: machine.clone(),
             executor: executor.clone(),
@@ -118,8 +124,11 @@ impl RaftLog {
         let space = store.space();
         let mut tasks = JoinSet::new();
         let (hub, hub_inbox) = mpsc::channel(INBOX_LINKS_MAX);
+        tasks.spawn(replicas::save(witness.clone(), files.clone(), executor.clone()));
         let server = Server {
             raft: raft.clone(),
+            store: store.clone(),
+            witness: witness.clone(),
             files,
             executor: executor.clone(),
             space: space.clone(),
@@ -148,6 +157,8 @@ impl RaftLog {
             space,
             archive,
             transport,
+            witness,
+            advances: replicas::Advances::default(),
             role,
             progress,
             machine,
@@ -158,7 +169,9 @@ impl RaftLog {
             timing,
             purge_keep_entries,
         };
-        Ok((Arc::new(RaftLog { core: Arc::new(core) }), hub_inbox))
+        let core = Arc::new(core);
+        core.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(replicas::follow(Arc::downgrade(&core)));
+        Ok((Arc::new(RaftLog { core }), hub_inbox))
     }
 }
 
@@ -188,6 +201,8 @@ fn config(timing: &Timing) -> Result<Config, OpenError> {
         enable_pre_vote: Some(true),
         // A restarted leader must be re-elected, because it may have entries that were never committed.
         enable_leader_restore: Some(false),
+        // The leader sends a rolled-back node its entries again, and `witness` keeps that node from voting meanwhile.
+        allow_log_reversion: Some(true),
         ..Config::default()
     };
     config.validate().map_err(|error| OpenError::Raft { reason: error.to_string() })

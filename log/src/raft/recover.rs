@@ -3,6 +3,7 @@
 use crate::options::Options;
 use crate::store::LogStore;
 use crate::types::{Entry, Membership, Vote, log_id, term_of};
+use crate::witness::WITNESS_FILE;
 use forge_event::NodeId;
 use openraft::entry::RaftEntry;
 use openraft::impls::{BasicNode, leader_id_std};
@@ -22,8 +23,10 @@ use tokio::sync::watch;
 pub async fn make_sole_voter(options: Options, address: String) -> io::Result<()> {
     let mut store = LogStore::open(&options, watch::Sender::new(None))?;
     let appended = append(&mut store, options.node, address).await;
+    // This node's log is now authoritative, even if it was rolled back.
+    let done = appended.and_then(|()| options.files.remove(WITNESS_FILE));
     store.close().await;
-    appended
+    done
 }
 
 async fn append(store: &mut LogStore, node: NodeId, address: String) -> io::Result<()> {

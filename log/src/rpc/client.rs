@@ -11,6 +11,7 @@ use crate::options::Executor;
 use crate::snapshot::SnapshotFile;
 use crate::store::LogEnds;
 use crate::types::{Types, Vote};
+use crate::witness::{Held, Witness};
 use forge_event::NodeId;
 use forge_network::{Link, LinkKind, Transport};
 use futures::future::BoxFuture;
@@ -43,6 +44,7 @@ const APPEND_TIMEOUT_FACTOR: u32 = 8;
 /// Creates one client per peer and purpose.
 pub struct Network {
     pub transport: Arc<dyn Transport>,
+    pub witness: Arc<Witness>,
     /// The end of this node's log.
     pub ends: watch::Receiver<LogEnds>,
     pub machine: Arc<dyn Machine>,
@@ -52,6 +54,7 @@ pub struct Network {
 /// Sends one kind of message to one peer.
 pub struct PeerClient {
     transport: Arc<dyn Transport>,
+    witness: Arc<Witness>,
     to: NodeId,
     /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
@@ -66,22 +69,25 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient { ends: Some(self.ends.clone()), ..PeerClient::new(self.transport.clone(), NodeId(target)) }
+        PeerClient {
+            ends: Some(self.ends.clone()),
+            ..PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target))
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient::new(self.transport.clone(), NodeId(target))
+        PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target))
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
         let exporter = Some((self.machine.clone(), self.executor.clone()));
-        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), NodeId(target)) }
+        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target)) }
     }
 }
 
 impl PeerClient {
-    pub fn new(transport: Arc<dyn Transport>, to: NodeId) -> Self {
-        PeerClient { transport, to, ends: None, exporter: None, kept: None, number: 0 }
+    pub fn new(transport: Arc<dyn Transport>, witness: Arc<Witness>, to: NodeId) -> Self {
+        PeerClient { transport, witness, to, ends: None, exporter: None, kept: None, number: 0 }
     }
 
     /// Sends a numbered request and waits for its response. The link is reused unless the exchange fails.
@@ -125,7 +131,20 @@ impl PeerClient {
     async fn request_vote(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<VoteResponse<Types>> {
         match self.request(request, deadline).await? {
             RaftResponse::Vote { vote, granted, last } => Ok(VoteResponse::new(Vote::from(vote), last, granted)),
+            RaftResponse::RolledBack { held } => {
+                self.witness.check_own_log(self.to, held);
+                Err(io::Error::other("the peer does not vote for a rolled-back node"))
+            }
             _ => Err(invalid_data("expected a vote response")),
+        }
+    }
+
+    fn encoded_vote(&self, request: &VoteRequest<Types>) -> EncodedVoteRequest {
+        EncodedVoteRequest {
+            vote: (&request.vote).into(),
+            last: request.last_log_id,
+            transfer: request.leadership_transfer,
+            held: self.witness.held_by(self.to),
         }
     }
 
@@ -134,7 +153,8 @@ impl PeerClient {
         request: &AppendEntriesRequest<Types>,
         deadline: Duration,
     ) -> io::Result<StreamAppendResult<Types>> {
-        let encode = |number| encode_append(number, request);
+        let held = self.witness.held();
+        let encode = |number| encode_append(number, request, held);
         let response: AppendResponse = self.exchange(LinkKind::Heartbeat, encode, deadline).await?;
         response.into_result()
     }
@@ -182,7 +202,9 @@ impl RaftNetworkV2<Types> for PeerClient {
             let rpc_timeout = option.hard_ttl() * APPEND_TIMEOUT_FACTOR;
             let link =
                 within(rpc_timeout, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
-            Ok(pipeline(link, input, ends, rpc_timeout).map(|item| item.map_err(unreachable)).boxed())
+            Ok(pipeline(link, input, ends, self.witness.held(), rpc_timeout)
+                .map(|item| item.map_err(unreachable))
+                .boxed())
         })
     }
 
@@ -191,7 +213,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(RaftRequest::Vote(encoded_vote(&request)), option.soft_ttl()).await.map_err(unreachable)
+        let request = RaftRequest::Vote(self.encoded_vote(&request));
+        self.request_vote(request, option.soft_ttl()).await.map_err(unreachable)
     }
 
     async fn pre_vote(
@@ -199,7 +222,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(RaftRequest::PreVote(encoded_vote(&request)), option.soft_ttl()).await.map_err(unreachable)
+        let request = RaftRequest::PreVote(self.encoded_vote(&request));
+        self.request_vote(request, option.soft_ttl()).await.map_err(unreachable)
     }
 
     async fn full_snapshot(
@@ -244,14 +268,6 @@ impl RaftNetworkV2<Types> for PeerClient {
     }
 }
 
-fn encoded_vote(request: &VoteRequest<Types>) -> EncodedVoteRequest {
-    EncodedVoteRequest {
-        vote: (&request.vote).into(),
-        last: request.last_log_id,
-        transfer: request.leadership_transfer,
-    }
-}
-
 /// Aborts the sending task when the response stream is dropped.
 struct StopOnDrop(AbortHandle);
 
@@ -266,6 +282,7 @@ fn pipeline<S>(
     link: Link,
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
+    mut held: Held,
     rpc_timeout: Duration,
 ) -> impl Stream<Item = io::Result<StreamAppendResult<Types>>> + Send
 where
@@ -280,7 +297,9 @@ where
             if in_flight.send(number).await.is_err() {
                 return;
             }
-            let sent = within(rpc_timeout, send_message(&mut *sender, &encode_append(number, &request))).await;
+            let message = encode_append(number, &request, std::mem::take(&mut held));
+            let sent = within(rpc_timeout, send_message(&mut *sender, &message)).await;
+            drop(message);
             if let Err(error) = sent {
                 tracing::debug!(%error, "failed to send an append");
                 return;

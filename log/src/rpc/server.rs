@@ -12,8 +12,10 @@ use crate::encoding::{EncodedVote, to_bytes};
 use crate::files::Files;
 use crate::options::Executor;
 use crate::snapshot::SnapshotFile;
-use crate::store::Space;
+use crate::store::{LogStore, Space};
 use crate::types::{Types, Vote};
+use crate::witness::Witness;
+use forge_event::NodeId;
 use forge_network::{FrameReceiver, Inbox, Incoming, Link, LinkKind, Peer};
 use futures::{StreamExt, stream};
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -23,6 +25,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -36,6 +39,8 @@ const SPACE_WAIT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Server {
     pub raft: Raft<Types, Applier>,
+    pub store: LogStore,
+    pub witness: Arc<Witness>,
     pub files: Arc<dyn Files>,
     pub executor: Executor,
     pub space: Arc<Space>,
@@ -67,7 +72,7 @@ impl Server {
 
     fn take(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
         if matches!(incoming.kind, LinkKind::Forward | LinkKind::Blob | LinkKind::Join) {
-            if hub.try_send(incoming).is_err() {
+            if let Err(TrySendError::Full(_)) = hub.try_send(incoming) {
                 tracing::warn!("dropped an incoming link: the hub's queue is full");
             }
             return;
@@ -76,9 +81,9 @@ impl Server {
         let (server, kind, link) = (self.clone(), incoming.kind, incoming.link);
         links.spawn(async move {
             let served = match kind {
-                LinkKind::Append => server.appends(link).await,
-                LinkKind::Heartbeat => server.heartbeats(link).await,
-                LinkKind::Vote | LinkKind::Read => server.requests(link).await,
+                LinkKind::Append => server.appends(from, link).await,
+                LinkKind::Heartbeat => server.heartbeats(from, link).await,
+                LinkKind::Vote | LinkKind::Read => server.requests(from, link).await,
                 LinkKind::Snapshot => server.snapshot(link).await,
                 LinkKind::Archive => server.archive.clone().serve(link, server.applied.subscribe()).await,
                 LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
@@ -90,12 +95,17 @@ impl Server {
     }
 
     /// Responds to appends in order, each once its entries are durable, while reading ahead.
-    async fn appends(&self, link: Link) -> io::Result<()> {
+    async fn appends(&self, from: NodeId, link: Link) -> io::Result<()> {
         let (mut sender, receiver) = link.split();
         // Raft reads a bounded number of requests ahead, in a task that ends with this stream.
-        let requests = stream::unfold((self.space.clone(), receiver, 0), |(space, mut receiver, number)| async move {
-            match next_append(&mut *receiver, number + 1, &space).await {
-                Ok(request) => request.map(|request| (request, (space, receiver, number + 1))),
+        let requests = stream::unfold((self.clone(), receiver, 0), move |(server, mut receiver, number)| async move {
+            match server.next_append(from, &mut *receiver).await {
+                Ok(None) => None,
+                Ok(Some((found, request))) if found == number + 1 => Some((request, (server, receiver, found))),
+                Ok(Some(_)) => {
+                    tracing::debug!("an append was lost or duplicated");
+                    None
+                }
                 Err(error) => {
                     tracing::debug!(%error, "append link failed");
                     None
@@ -113,11 +123,27 @@ impl Server {
         Ok(())
     }
 
-    async fn heartbeats(&self, mut link: Link) -> io::Result<()> {
+    /// Reads the next append and its number, once Raft may handle it.
+    async fn next_append(
+        &self,
+        from: NodeId,
+        receiver: &mut dyn FrameReceiver,
+    ) -> io::Result<Option<(u64, AppendEntriesRequest<Types>)>> {
+        let Some(message) = recv_message(receiver).await? else { return Ok(None) };
+        let (number, request, held) = decode_append(&message)?;
+        self.witness.hear(from, held);
+        // Raft would assume that entries at committed indices match, and acknowledge them.
+        let mut ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+        if ids.any(|id| self.store.is_contradicted_by(&request.vote, id)) {
+            return Err(invalid_data("the leader lacks entries that this node has committed"));
+        }
+        wait_for_space(&request.entries, &self.space).await?;
+        Ok(Some((number, request)))
+    }
+
+    async fn heartbeats(&self, from: NodeId, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
-        while let Some(message) = recv_message(receiver).await? {
-            let (number, request) = decode_append(&message)?;
-            wait_for_space(&request.entries, &self.space).await?;
+        while let Some((number, request)) = self.next_append(from, receiver).await? {
             let (prev, last) = (request.prev_log_id, request.entries.last().map(|e| e.log_id));
             let last = last.or(prev);
             let body = match self.raft.append_entries(request).await {
@@ -129,11 +155,11 @@ impl Server {
         Ok(())
     }
 
-    async fn requests(&self, mut link: Link) -> io::Result<()> {
+    async fn requests(&self, from: NodeId, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         while let Some(message) = recv_message(receiver).await? {
             let request: Numbered<RaftRequest> = decode_message(&message, "a request")?;
-            let body = within(MESSAGE_DEADLINE, self.respond(request.body))
+            let body = within(MESSAGE_DEADLINE, self.respond(from, request.body))
                 .await
                 .unwrap_or_else(|e| RaftResponse::Failed(e.to_string()));
             within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&Numbered { number: request.number, body })))
@@ -142,7 +168,17 @@ impl Server {
         Ok(())
     }
 
-    async fn respond(&self, request: RaftRequest) -> io::Result<RaftResponse> {
+    async fn respond(&self, from: NodeId, request: RaftRequest) -> io::Result<RaftResponse> {
+        if let RaftRequest::PreVote(vote) | RaftRequest::Vote(vote) = &request {
+            self.witness.check_own_log(from, vote.held);
+            let held = self.witness.held_by(from);
+            if vote.last.map_or(0, |id| id.index + 1) < held {
+                return Ok(RaftResponse::RolledBack { held });
+            }
+        }
+        if request != RaftRequest::ReadIndex && self.witness.is_repairing() {
+            return Err(io::Error::other("this node was rolled back and takes no part in elections"));
+        }
         Ok(match request {
             RaftRequest::PreVote(vote) => vote_response(self.raft.pre_vote(vote_request(vote)).await.map_err(other)?),
             RaftRequest::Vote(vote) => vote_response(self.raft.vote(vote_request(vote)).await.map_err(other)?),
@@ -191,21 +227,6 @@ impl Server {
         let response = self.raft.install_full_snapshot(vote, as_snapshot(file, head)).await.map_err(other)?;
         Ok(response.vote)
     }
-}
-
-/// Reads the next append, which must be numbered `expected`.
-async fn next_append(
-    receiver: &mut dyn FrameReceiver,
-    expected: u64,
-    space: &Space,
-) -> io::Result<Option<AppendEntriesRequest<Types>>> {
-    let Some(message) = recv_message(receiver).await? else { return Ok(None) };
-    let (number, request) = decode_append(&message)?;
-    if number != expected {
-        return Err(invalid_data("an append was lost or duplicated"));
-    }
-    wait_for_space(&request.entries, space).await?;
-    Ok(Some(request))
 }
 
 /// Stalls entries while the disk is full. Heartbeats and votes use separate links and are unaffected.

@@ -5,6 +5,7 @@
 
 use crate::encoding::{EncodedVote, decode_entry, entry_pieces, from_bytes, to_bytes};
 use crate::types::{LogId, Types, Vote};
+use crate::witness::Held;
 use bytes::{Buf, Bytes};
 use forge_network::{FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
@@ -80,6 +81,8 @@ pub struct EncodedVoteRequest {
     pub vote: EncodedVote,
     pub last: Option<LogId>,
     pub transfer: bool,
+    /// How many committed entries the candidate has seen the receiver hold.
+    pub held: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -92,6 +95,10 @@ pub enum RaftResponse {
     Transfer(Result<(), TransferRejection>),
     /// `Err` contains the leader, if known.
     ReadIndex(Result<u64, Option<u64>>),
+    /// The candidate was rolled back: it once held this many committed entries.
+    RolledBack {
+        held: u64,
+    },
     /// The request failed for this reason.
     Failed(String),
 }
@@ -116,6 +123,8 @@ struct AppendHeader {
     vote: EncodedVote,
     prev: Option<LogId>,
     commit: Option<LogId>,
+    /// Empty except in heartbeats and in the first append on a link.
+    held: Held,
     /// The size of each entry in bytes.
     lengths: Vec<u32>,
 }
@@ -129,7 +138,7 @@ pub enum AppendResponse {
     Failed(String),
 }
 
-pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>) -> Vec<u8> {
+pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: Held) -> Vec<u8> {
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
     let length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();
     let bytes: usize = pieces.iter().map(length).sum();
@@ -139,6 +148,7 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>) -> Vec<
         vote: (&request.vote).into(),
         prev: request.prev_log_id,
         commit: request.leader_commit,
+        held,
         lengths,
     };
     let mut message = to_bytes(&head);
@@ -150,11 +160,11 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>) -> Vec<
     message
 }
 
-/// Decodes an append into its number and request.
+/// Decodes an append into its number, its request, and what the leader has seen the members hold.
 ///
 /// # Errors
 /// If the message is malformed.
-pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<Types>)> {
+pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<Types>, Held)> {
     let (head, rest): (AppendHeader, &[u8]) =
         postcard::take_from_bytes(message).map_err(|_| invalid_data("malformed append header"))?;
     let mut rest = message.slice_ref(rest);
@@ -171,7 +181,7 @@ pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<T
     }
     let request =
         AppendEntriesRequest { vote: head.vote.into(), prev_log_id: head.prev, entries, leader_commit: head.commit };
-    Ok((head.number, request))
+    Ok((head.number, request, head.held))
 }
 
 impl From<StreamAppendResult<Types>> for AppendResponse {

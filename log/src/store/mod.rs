@@ -23,7 +23,7 @@ use crate::encoding::EncodedVote;
 use crate::files::Files;
 use crate::log::Fault;
 use crate::options::{Executor, FsyncObserver, Options};
-use crate::types::{Entry, Types, Vote};
+use crate::types::{Entry, LogId, Types, Vote, term_of};
 use cache::LogCache;
 use flusher::Flusher;
 use openraft::EntryPayload;
@@ -131,6 +131,20 @@ impl LogStore {
 
     pub fn ends(&self) -> watch::Receiver<LogEnds> {
         self.shared.ends.subscribe()
+    }
+
+    /// The exclusive end of the entries that this node has, in its log or in a snapshot.
+    pub fn end(&self) -> u64 {
+        let state = self.shared.state();
+        state.log.end().max(state.installed.map_or(0, |index| index + 1))
+    }
+
+    /// Whether a current leader with `vote` has entry `id` in place of one that this node knows to be committed. Raft
+    /// rules that out unless a majority has lost data.
+    pub fn is_contradicted_by(&self, vote: &Vote, id: &LogId) -> bool {
+        let state = self.shared.state();
+        let is_current = state.log.vote.is_none_or(|own| own.leader_id.term <= vote.leader_id.term);
+        is_current && state.log.committed.is_some_and(|own| id.index <= own.index && term_of(id) > term_of(&own))
     }
 
     /// The index of the last purged entry.

@@ -171,6 +171,7 @@ impl Log for MemoryLog {
             matched: index,
             lag: Some(0),
             heard_ms: None,
+            stalled_ms: 0,
         };
         Status {
             node: NODE,
@@ -183,6 +184,7 @@ impl Log for MemoryLog {
             members: vec![member],
             changing: false,
             incomplete: false,
+            repairing: false,
             storage_degraded: *self.degraded.borrow(),
             damaged: Vec::new(),
         }

@@ -100,6 +100,7 @@ impl Log for ExportedLog {
             members: Vec::new(),
             changing: false,
             incomplete: false,
+            repairing: false,
             storage_degraded: false,
             damaged: Vec::new(),
         }

@@ -59,6 +59,16 @@ impl<'a> NodeState<'a> {
         let silent = others().filter_map(|m| Some(([m.node.to_string()], m.silent_ms(&status.role)? as f64 / 1000.0)));
         let help = "Time since a peer last responded. Leader only";
         all.add_by("forge_raft_peer_silent_seconds", help, ["peer"], silent);
+        let stalled = others().filter(|_| status.role.leads().is_some());
+        let stalled = stalled.map(|m| ([m.node.to_string()], m.stalled_ms as f64 / 1000.0));
+        let help = "Time for which a peer has responded without storing the entries that it lacks. Leader only";
+        all.add_by("forge_raft_peer_stalled_seconds", help, ["peer"], stalled);
+        if let Some(voters) = status.failure_tolerance() {
+            let help = "Number of further voters that can fail, counting only those that are replicating. Leader only";
+            all.add("forge_raft_failure_tolerance", help, voters as f64);
+        }
+        let help = "1 if this node was rolled back and does not vote until it has caught up";
+        all.add("forge_raft_repairing", help, flag(status.repairing));
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         let help = "Number of committed log entries not yet applied by this node";
         all.add("forge_apply_lag_entries", help, behind as f64);

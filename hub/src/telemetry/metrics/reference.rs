@@ -25,6 +25,7 @@ fn sample(with_cluster: bool) -> String {
         matched: Some(7),
         lag: Some(1),
         heard_ms: Some(20),
+        stalled_ms: 0,
     };
     let node = NodeState {
         cluster: Digest::of(b"a cluster"),
@@ -39,6 +40,7 @@ fn sample(with_cluster: bool) -> String {
             members: vec![peer],
             changing: false,
             incomplete: false,
+            repairing: false,
             storage_degraded: false,
             damaged: Vec::new(),
         },

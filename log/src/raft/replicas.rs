@@ -1,0 +1,90 @@
+//! Follows the members' replication progress, and repairs this node after a rollback (see [`crate::witness`]).
+
+use super::{Core, RaftLog};
+use crate::files::Files;
+use crate::log::Log;
+use crate::options::Executor;
+use crate::witness::Witness;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, LogIdOptionExt};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Shorter than an election timeout.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the witness record is saved if it has changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to catch up with a leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member that has been silent for this long is down rather than stalled.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// On the leader, the end of each member's log and when it last had no reason to be further.
+#[derive(Default)]
+pub struct Advances(Mutex<BTreeMap<u64, (u64, Instant)>>);
+
+impl Advances {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns how long a member has been responding without storing any of the entries that it lacks.
+    pub fn stalled_ms(&self, node: u64) -> u64 {
+        self.lock().get(&node).map_or(0, |(_, at)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+/// Runs until the log is dropped.
+pub async fn follow(core: Weak<Core>) {
+    while let Some(core) = core.upgrade() {
+        sample(&core);
+        if core.witness.is_repairing() {
+            core.raft.runtime_config().elect(false);
+            // Passing a barrier proves that this node has everything committed so far, and knows the current term.
+            let barrier = RaftLog { core: core.clone() }.read_barrier(CATCH_UP_TIMEOUT);
+            if barrier.await.is_ok() {
+                core.witness.repaired();
+                core.raft.runtime_config().elect(true);
+            }
+        }
+        drop(core);
+        sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+fn sample(core: &Core) {
+    let metrics = core.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let mut advances = core.advances.lock();
+    let Some(replication) = &metrics.replication else { return advances.clear() };
+    let committed = metrics.local_committed.next_index();
+    core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed))).collect());
+    let written = metrics.last_log_index.map_or(0, |index| index + 1);
+    let sampled = replication.iter().map(|(node, matched)| {
+        let heard = metrics.heartbeat.as_ref().and_then(|peers| peers.get(node)).cloned().flatten();
+        let end = matched.next_index();
+        let is_expected_to_advance = end < written && heard.is_some_and(|at| at.elapsed() < SILENCE_MAX);
+        let unchanged = advances.get(node).copied().filter(|(before, _)| is_expected_to_advance && *before == end);
+        (*node, unchanged.unwrap_or((end, Instant::now())))
+    });
+    let sampled = sampled.collect();
+    *advances = sampled;
+}
+
+/// Saves the witness record whenever it has changed. Never returns.
+pub async fn save(witness: Arc<Witness>, files: Arc<dyn Files>, executor: Executor) {
+    let mut saved = witness.record();
+    loop {
+        sleep(SAVE_INTERVAL).await;
+        let record = witness.record();
+        if record != saved {
+            let (files, copy) = (files.clone(), record.clone());
+            match executor.offload("forge-witness", move || copy.save(&*files)).await {
+                Ok(()) => saved = record,
+                Err(error) => tracing::debug!(%error, "failed to save the witness record; will retry"),
+            }
+        }
+    }
+}

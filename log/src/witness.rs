@@ -1,0 +1,125 @@
+//! Detects a node whose storage was rolled back, for example to a snapshot of its virtual machine.
+//!
+//! Such a node has forgotten entries that it acknowledged, and perhaps a vote, so it could help to elect a leader that
+//! lacks committed entries. It cannot tell by itself. Every node therefore remembers how much of the committed log each
+//! member has held, and says so in appends and vote requests. A node that holds less is *repairing*: it accepts
+//! entries, but neither votes nor campaigns until it has caught up with a leader.
+
+use crate::encoding::{from_bytes, to_bytes};
+use crate::files::Files;
+use crate::store::LogStore;
+use forge_event::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The file that keeps the [`Record`] across restarts.
+pub const WITNESS_FILE: &str = "witness";
+const FILE_BYTES_MAX: usize = 64 << 10;
+
+/// For each member, the exclusive end of the committed entries that it is known to have stored. A lower bound.
+pub type Held = BTreeMap<u64, u64>;
+
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Record {
+    held: Held,
+    is_repairing: bool,
+}
+
+impl Record {
+    /// Reads the record. A missing or corrupt one counts as empty, since the next leader supplies it again.
+    fn load(files: &dyn Files) -> io::Result<Record> {
+        let bytes = match files.read_at(WITNESS_FILE, 0, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
+            read => read?,
+        };
+        let parts = bytes.split_last_chunk::<{ blake3::OUT_LEN }>();
+        let intact = parts.filter(|(body, checksum)| blake3::hash(body).as_bytes() == *checksum);
+        let record = intact.and_then(|(body, _)| from_bytes(body, "the witness record").ok());
+        Ok(record.unwrap_or_else(|| {
+            tracing::warn!(file = WITNESS_FILE, "ignoring a corrupt record of what the other nodes have stored");
+            Record::default()
+        }))
+    }
+
+    /// Replaces the file atomically. Blocks.
+    pub fn save(&self, files: &dyn Files) -> io::Result<()> {
+        let body = to_bytes(self);
+        let mut file = files.create(WITNESS_FILE)?;
+        file.write(&[&body[..], &blake3::hash(&body).as_bytes()[..]].concat())?;
+        file.finish()
+    }
+}
+
+/// What this node knows about the members' logs, including its own.
+pub struct Witness {
+    node: NodeId,
+    store: LogStore,
+    record: Mutex<Record>,
+}
+
+impl Witness {
+    /// # Errors
+    /// If the file exists but cannot be read.
+    pub fn open(node: NodeId, store: LogStore, files: &dyn Files) -> io::Result<Witness> {
+        Ok(Witness { node, store, record: Mutex::new(Record::load(files)?) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn record(&self) -> Record {
+        self.lock().clone()
+    }
+
+    pub fn held(&self) -> Held {
+        self.lock().held.clone()
+    }
+
+    pub fn held_by(&self, node: NodeId) -> u64 {
+        self.lock().held.get(&node.0).copied().unwrap_or(0)
+    }
+
+    pub fn is_repairing(&self) -> bool {
+        self.lock().is_repairing
+    }
+
+    /// Adopts a leader's list of members, without lowering any bound. An empty list changes nothing.
+    pub fn learn(&self, mut held: Held) {
+        if held.is_empty() {
+            return;
+        }
+        let mut record = self.lock();
+        for (node, end) in &mut held {
+            *end = record.held.get(node).map_or(*end, |known| *known.max(end));
+        }
+        record.held = held;
+    }
+
+    /// Handles the list in an append from `leader`.
+    pub fn hear(&self, leader: NodeId, held: Held) {
+        if let Some(own) = held.get(&self.node.0) {
+            self.check_own_log(leader, *own);
+        }
+        self.learn(held);
+    }
+
+    /// Starts the repair if `witness` has seen this node hold more entries than it does now.
+    pub fn check_own_log(&self, witness: NodeId, held: u64) {
+        let entries = self.store.end();
+        if entries < held && !std::mem::replace(&mut self.lock().is_repairing, true) {
+            tracing::warn!(
+                node = %self.node, entries, acknowledged = held, %witness,
+                "this node's data was rolled back; it will not vote until it has caught up with a leader. If a \
+                 majority of the nodes was rolled back or lost, see `forge hub recover --help`"
+            );
+        }
+    }
+
+    pub fn repaired(&self) {
+        self.lock().is_repairing = false;
+        tracing::info!(node = %self.node, "repaired the rolled-back log; this node votes again");
+    }
+}
