@@ -236,8 +236,11 @@ impl Cluster {
         let stop = CancellationToken::new();
         let folder = lock(&shared.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
         let dir = BlobDir::open(folder).expect("the temporary directory is writable").simulated(clock.clone());
-        let resources =
-            NodeResources { blobs: Some(dir), rest: Some(RestAccess { ca_pem: None }), ..NodeResources::default() };
+        let resources = NodeResources {
+            blobs: Some(dir),
+            rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
+            ..NodeResources::default()
+        };
         let metrics = Arc::new(Metrics::default());
         let core = core::start(CoreParts {
             node: NodeId(node),

@@ -66,6 +66,10 @@ async fn node(dir: &Path) -> anyhow::Result<ExitCode> {
             eprintln!("the log failed: {fault:?}");
             std::process::exit(STORAGE_EXIT.into());
         }
+        refusal = node.refused() => {
+            eprintln!("{refusal}");
+            std::process::exit(1);
+        }
         line = first_line() => line?,
         () = node.removed() => {
             node.drain().await;

@@ -1,7 +1,6 @@
 //! Cluster membership and failover: adding, replacing and losing nodes, and changing the leader.
 
 use forge_hub::cluster::join::JoinError;
-use forge_hub::node::config::Listen;
 use forge_hub::node::init::{self, InitError, Settings};
 use forge_tests::*;
 use futures::StreamExt;
@@ -64,7 +63,7 @@ async fn join_token_is_single_use() {
     let token = cluster.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
     cluster.add_node_with(&token).await;
     let dir = cluster.new_dir();
-    let settings = Settings { listen: Listen::default(), advertise: None, plain_rest: false };
+    let settings = Settings::default();
     let joined = init::join(&dir, &token.parse().expect("a token"), settings).await;
     assert!(matches!(joined, Err(InitError::Join(JoinError::Spent))), "{joined:?}");
     assert!(!dir.exists(), "a rejected join left a data directory behind");
@@ -153,7 +152,7 @@ async fn every_node_reports_lost_members_and_its_readiness() {
 #[tokio::test]
 async fn persistent_condition_is_logged_once() {
     // The default log filter of `forge hub run`.
-    let environment = vec![("FORGE_TEST_LOG".to_owned(), "info,audit=warn,openraft=error".to_owned())];
+    let environment = vec![("FORGE_TEST_LOG".to_owned(), "info,audit=warn,openraft=off".to_owned())];
     let mut cluster = LocalCluster::start_with(String::new(), environment).await;
     cluster.add_node().await;
     cluster.add_node().await;

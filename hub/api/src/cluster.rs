@@ -22,8 +22,17 @@ named! {
     /// A node's health, as seen by the node that served the request.
     #[derive(ToSchema)]
     pub enum MemberState {
+        /// Replicating and caught up. Only healthy voters count towards the failure tolerance.
         Healthy = "healthy",
+        /// Far behind, but catching up.
         Lagging = "lagging",
+        /// Responding, but not storing log entries, for example because its disk is full.
+        Stalled = "stalled",
+        /// Rolled back to an earlier copy of its data. It does not vote until it has caught up.
+        Repairing = "repairing",
+        /// Running, but there is no leader to replicate from.
+        Leaderless = "leaderless",
+        /// Shut down or not responding.
         Lost = "lost",
         Unknown = "unknown",
     }
@@ -63,6 +72,7 @@ pub struct Member {
 pub struct Quorum {
     /// Number of voters required for a majority.
     pub size: u64,
+    /// Number of voters that are replicating and caught up.
     pub healthy: u64,
     /// Number of additional voters that can fail without losing the quorum.
     pub failure_tolerance: u64,

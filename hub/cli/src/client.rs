@@ -148,9 +148,10 @@ impl Client {
     /// # Errors
     /// Fails if a URL is invalid or the CA file cannot be loaded.
     pub fn new(name: String, context: Context, global: &Global) -> Result<Client, Failure> {
-        let mut builder = reqwest::Client::builder()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")));
+        let builder = || {
+            let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).tls_backend_rustls();
+            builder.user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
+        };
         let nodes = context.nodes();
         for url in &nodes {
             reqwest::Url::parse(url).map_err(|e| Failure::usage(format!("invalid URL `{url}`: {e}")))?;
@@ -165,10 +166,10 @@ impl Client {
             }
             _ => Vec::new(),
         };
-        // Hubs have a private CA, so the system's root certificates (which may be missing) are not trusted.
-        builder = builder.tls_backend_rustls().tls_certs_only(certificates);
-        let http = builder
-            .build()
+        // The system's root certificates, which may be missing, are trusted only if no CA is given.
+        let with_system_roots = (secure && context.ca.is_none()).then(|| builder().build().ok()).flatten();
+        let http = with_system_roots
+            .map_or_else(|| builder().tls_certs_only(certificates).build(), Ok)
             .map_err(|e| Failure::new(crate::fail::OTHER, "client", format!("failed to set up TLS: {e}")))?;
         Ok(Client {
             name,

@@ -109,7 +109,7 @@ fn misconfiguration(cause: &str) -> Option<(&'static str, &'static str)> {
         (
             "certificate not valid for name",
             "the server certificate is not valid for this host name",
-            "use an address that the node listens on, or start the node with `--advertise HOST`",
+            "use an address that the node listens on, or start the node with `--tls-name HOST`",
         ),
         (
             "invalid HTTP version parsed",

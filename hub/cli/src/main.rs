@@ -19,6 +19,7 @@ mod local;
 mod output;
 mod results;
 mod spec_arguments;
+mod stdio;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -29,6 +30,7 @@ mod watch;
 use args::{Cli, Command};
 use clap::Parser;
 use commands::job::Verb;
+use commands::local::{AgentVerb, HubVerb};
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -63,6 +65,11 @@ fn main() -> ExitCode {
         }
     };
     output::set_color(cli.global.color);
+    let is_daemon = matches!(
+        cli.command,
+        Command::Hub(HubVerb::Run { .. }) | Command::Agent(AgentVerb::Run { .. }) | Command::Dev(_)
+    );
+    let _output = is_daemon.then(stdio::detach);
     let format = cli.global.output;
     match commands::run(cli) {
         Ok(code) => ExitCode::from(code),

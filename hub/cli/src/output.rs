@@ -4,6 +4,7 @@
 //! everything passes through [`escaped`].
 
 use crate::body::to_json;
+use crate::stdio;
 use comfy_table::{ContentArrangement, Table, presets};
 use forge_api::csv;
 use forge_api::text::is_control;
@@ -93,8 +94,7 @@ pub fn raw(content: &[u8]) {
 }
 
 fn bytes(content: &[u8]) {
-    let mut stdout = std::io::stdout().lock();
-    exit_if_closed(stdout.write_all(content).and_then(|()| stdout.flush()));
+    exit_if_closed(stdio::stdout(content));
 }
 
 /// Prints a line to stderr.
@@ -104,8 +104,8 @@ pub fn err(text: &str) {
 
 /// Prints a line to stderr with a styled prefix.
 pub fn styled(style: Style, prefix: &str, text: &str) {
-    // A closed stderr is not an error.
-    let _ = writeln!(anstream::stderr(), "{}{}", escaped(prefix).style(style), escaped(text));
+    let style = if stderr_has_color() { style } else { Style::new() };
+    stdio::stderr(format!("{}{}\n", escaped(prefix).style(style), escaped(text)).as_bytes());
 }
 
 /// Prints a prompt to stderr and reads one line from stdin. Ctrl-C exits the process.
@@ -295,9 +295,9 @@ fn state_with_symbol(state: &str) -> String {
     let symbol = match state {
         "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
-        "failed" | "lost" | "revoked" | "removed" => "✗",
+        "failed" | "lost" | "stalled" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" => "–",
-        "lagging" | "draining" => "⚠",
+        "lagging" | "repairing" | "leaderless" | "draining" => "⚠",
         _ => "◌",
     };
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }

@@ -15,8 +15,8 @@ pub fn status(name: &str) -> Markup {
         "succeeded" | "verified" | "accepted" | "trusted" | "healthy" => "ok",
         "running" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
-        "quarantined" | "lagging" => "warn",
-        "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" => "error",
+        "quarantined" | "lagging" | "repairing" | "leaderless" => "warn",
+        "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" => "error",
         "cancelled" | "closed" | "revoked" | "offline" => "inactive",
         _ => "",
     };

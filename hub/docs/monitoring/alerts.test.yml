@@ -93,6 +93,28 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeNodeLagging"}', value: 1 }]
+  - name: a follower responds but stores nothing
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_raft_peer_stalled_seconds{instance="n1",peer="n2"}', values: 0x4 0+30x40 }
+      - { series: 'forge_raft_repairing{instance="n1"}', values: 0x60 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{ labels: '{alertname="ForgeNodeStalled"}', value: 1 }]
+  - name: a certificate expires in two weeks
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_certificate_expiry_timestamp_seconds{instance="n1"}', values: 1209700x60 }
+      - { series: 'forge_certificate_expiry_timestamp_seconds{instance="n2"}', values: 0x60 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{ labels: '{alertname="ForgeCertificateExpiring"}', value: 1 }]
   - name: a 100 GB disk fills at 10 GB per hour
     interval: 30s
     input_series:

@@ -56,6 +56,25 @@ groups:
             Compare its disk latency (`forge_log_fsync_seconds`), CPU and network with the other nodes'.
             Fault tolerance is reduced until it catches up.
 
+      - alert: ForgeNodeStalled
+        expr: >-
+          max by (job, peer) (forge_raft_peer_stalled_seconds) > 15
+          or max by (job, instance) (forge_raft_repairing) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: Node {{ $labels.peer }}{{ $labels.instance }} is running but not replicating, so it adds no fault tolerance.
+          action: >-
+            `forge cluster` shows whether it is stalled or was rolled back. Check its logs and its disk.
+
+      - alert: ForgeCertificateExpiring
+        expr: (forge_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 5m
+        labels: { severity: warn }
+        annotations:
+          summary: The REST certificate of {{ $labels.instance }}, or its CA, expires within two weeks.
+          action: Renew it, then send the node SIGHUP.
+
       - alert: ForgeDiskFull
         expr: >-
           forge_disk_free_bytes < 2e9

@@ -66,7 +66,7 @@ pub struct LocalNode {
 fn settings(advertise: Option<&str>) -> Settings {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let listen = Listen { rest: any, agents: any, peers: any };
-    Settings { listen, advertise: advertise.map(str::to_owned), plain_rest: false }
+    Settings { listen, advertise: advertise.map(str::to_owned), ..Settings::default() }
 }
 
 fn utf8(path: &Path) -> Result<&str> {

@@ -33,13 +33,15 @@ impl SeedNode {
 pub struct NodeDirectory {
     pub committed: Arc<CommittedWorld>,
     pub seeds: Vec<SeedNode>,
+    /// Further peer addresses from the operator, any of which may belong to any node.
+    hints: Vec<String>,
     /// Unset until the log has been opened.
     log: OnceLock<Weak<dyn Log>>,
 }
 
 impl NodeDirectory {
-    pub fn new(committed: Arc<CommittedWorld>, seeds: Vec<SeedNode>) -> NodeDirectory {
-        NodeDirectory { committed, seeds, log: OnceLock::new() }
+    pub fn new(committed: Arc<CommittedWorld>, seeds: Vec<SeedNode>, hints: Vec<String>) -> NodeDirectory {
+        NodeDirectory { committed, seeds, hints, log: OnceLock::new() }
     }
 
     pub fn set_log(&self, log: &Arc<dyn Log>) {
@@ -67,6 +69,11 @@ impl Directory for NodeDirectory {
 
     fn address(&self, node: NodeId) -> Option<String> {
         self.find(node, |n| n.addresses.peers.clone(), |seed| seed.peers.clone())
+    }
+
+    fn alternative_addresses(&self, node: NodeId) -> Vec<String> {
+        let seeds = self.seeds.iter().filter(|seed| seed.node == node).map(|seed| &seed.peers);
+        seeds.chain(&self.hints).cloned().collect()
     }
 
     fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {

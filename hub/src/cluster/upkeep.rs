@@ -8,7 +8,7 @@ use super::voters;
 use crate::handle::Hub;
 use crate::telemetry::metrics::Metrics;
 use forge_event::*;
-use forge_log::{Log, PeerStatus, Status};
+use forge_log::{Health, Log, PeerStatus, Status};
 use forge_projections::Command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(peers: Peers, metrics: Arc<Metrics>) {
-    tokio::join!(maintain(&peers.hub, &metrics), step_down_when_disk_full(&peers));
+    tokio::join!(maintain(&peers, &metrics), step_down_when_disk_full(&peers));
 }
 
 /// Transfers leadership to a voter with free disk space, so that the cluster keeps accepting writes.
@@ -49,10 +49,11 @@ async fn step_down_when_disk_full(peers: &Peers) {
     }
 }
 
-async fn maintain(hub: &Hub, metrics: &Metrics) {
+async fn maintain(peers: &Peers, metrics: &Metrics) {
+    let hub = &peers.hub;
     // Events replayed after a restart are not counted.
     let mut counted = hub.read(|w| w.head);
-    let mut silent = BTreeMap::new();
+    let (mut silent, mut stalled) = (BTreeMap::new(), BTreeSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = hub.log().status();
@@ -60,7 +61,8 @@ async fn maintain(hub: &Hub, metrics: &Metrics) {
         report_segments(hub, &status).await;
         snapshot_and_purge(hub, &status).await;
         if hub.is_leader() {
-            log_silent_nodes(&status, &mut silent);
+            log_silent_nodes(peers, &status, &mut silent);
+            log_stalled_nodes(&status, &mut stalled);
             report_lost_nodes(hub, &status).await;
             update_members(hub, &status).await;
         } else {
@@ -122,15 +124,33 @@ fn names(nodes: &BTreeSet<NodeId>) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// Logs once when a node stops responding and once when it recovers.
-fn log_silent_nodes(status: &Status, silent: &mut BTreeMap<NodeId, (Instant, bool)>) {
+/// Logs once when a node stops storing entries although it responds, and once when it recovers.
+fn log_stalled_nodes(status: &Status, stalled: &mut BTreeSet<NodeId>) {
+    for member in &status.members {
+        let node = member.node;
+        match status.health(member) {
+            Health::Stalled if member.stalled_ms > NODE_LOST_MS && stalled.insert(node) => {
+                warn!(%node, lag = member.lag, "node responds but is not storing log entries; check its disk and logs");
+            }
+            Health::Healthy if stalled.remove(&node) => info!(%node, "node is storing log entries again"),
+            _ => {}
+        }
+    }
+}
+
+/// Logs once when a node stops responding without having announced a shutdown, and once when it recovers.
+fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId, (Instant, bool)>) {
     for member in &status.members {
         let (node, address) = (member.node, &member.address);
         let is_silent = is_lost(member, status);
-        if is_silent {
+        if peers.statuses().is_stopped(node) {
+            // Once it is started again, it gets as much time as a new node.
+            silent.insert(node, (Instant::now(), false));
+        } else if is_silent {
+            let has_just_fallen_silent = member.heard_ms.is_some() && !silent.contains_key(&node);
             let (since, is_logged) = silent.entry(node).or_insert((Instant::now(), false));
-            // A node that has never responded may have only just joined.
-            let is_late = member.heard_ms.is_some() || since.elapsed().as_millis() > u128::from(NODE_LOST_MS);
+            // Otherwise the node may have only just joined or restarted.
+            let is_late = has_just_fallen_silent || since.elapsed().as_millis() > u128::from(NODE_LOST_MS);
             if is_late && !std::mem::replace(is_logged, true) {
                 warn!(%node, address, voter = member.voter, "node is unreachable");
             }

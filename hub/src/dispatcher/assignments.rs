@@ -103,8 +103,8 @@ fn blob_access(
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
-    let rest = rest.as_ref()?;
-    let scheme = if rest.ca_pem.is_some() { "https" } else { "http" };
+    let ca = (rest.as_ref()?.ca_pem)();
+    let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
     let own = hub.node();
     let (mut nodes, known) = hub.read(|w| {
@@ -123,7 +123,7 @@ fn blob_access(
     });
     Some(BlobAccess {
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
-        ca: rest.ca_pem.clone(),
+        ca,
         read: read.collect(),
         write_query: blobs.sign(&grant(Operation::Keep, uploads.bytes), &Digest::default()),
     })

@@ -37,11 +37,11 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// How agents connect to the REST API to transfer blobs. The same on every node.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// How agents connect to the REST API to transfer blobs.
+#[derive(Clone)]
 pub struct RestAccess {
-    /// The cluster's CA certificate, or `None` if TLS is disabled.
-    pub ca_pem: Option<String>,
+    /// Returns the CA certificates, which can be reloaded, or `None` if TLS is disabled.
+    pub ca_pem: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
 
 /// State shared by all agent sessions on a node.

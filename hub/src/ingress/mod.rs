@@ -26,11 +26,11 @@ mod work;
 pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;
 pub use state::Services;
-pub use tls::{RestCa, RestTls, TlsError};
+pub use tls::{RestCa, RestTls, ServerCertificate, TlsError};
 
 use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
-use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use axum_server::tls_rustls::RustlsAcceptor;
 use connections::Connections;
 use serde_json::Value;
 use state::RestState;
@@ -99,10 +99,7 @@ pub async fn serve(
     http.http2().max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX);
     let served = match tls {
         None => server.acceptor(connections).serve(app).await,
-        Some(tls) => {
-            let config = RustlsConfig::from_config(tls.config());
-            server.acceptor(RustlsAcceptor::new(config).acceptor(connections)).serve(app).await
-        }
+        Some(tls) => server.acceptor(RustlsAcceptor::new(tls.0).acceptor(connections)).serve(app).await,
     };
     closer.abort();
     sweeper.abort();

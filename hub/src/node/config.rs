@@ -1,9 +1,10 @@
 //! Node configuration: `node.toml` in the data directory, written by `forge hub init`.
 
+use super::addresses::{self, AddressError, HostPort};
 use super::data_dir::{FORMAT, holds_a_node, write_private};
 use crate::ingress::LimitsConfig;
 use crate::storage::blobs::BucketConfig;
-use forge_event::NodeId;
+use forge_event::{Addresses, NodeId};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -28,7 +29,22 @@ impl Default for Listen {
     }
 }
 
-/// A peer as it was known when this node joined. Used until the replicated state has caught up.
+/// The `[tls]` table.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(default, deny_unknown_fields)]
+pub struct TlsConfig {
+    /// The PEM file with the certificate chain to serve, leaf first. By default, the node issues its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<PathBuf>,
+    /// Host names or IP addresses that the certificate must cover besides the advertised one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+}
+
+/// A peer as it was known when this node joined. Used until the replicated state has caught up, and whenever the peer
+/// does not respond at its recorded address.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Seed {
     pub node: String,
@@ -47,9 +63,18 @@ pub struct NodeFile {
     pub node: String,
     pub cluster_name: String,
     pub listen: Listen,
-    /// The host name that others use to reach this node. Defaults to the listen address.
+    /// The `HOST` or `HOST:PORT` that others use to reach this node. Defaults to the listen address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
+    /// Overrides `advertise` for agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise_agents: Option<String>,
+    /// Overrides `advertise` for other nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise_peers: Option<String>,
+    /// Peer addresses at which to look for nodes that have moved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<String>,
     /// Serve REST without TLS. Only allowed on loopback addresses.
     #[serde(default)]
     pub plain_rest: bool,
@@ -57,6 +82,8 @@ pub struct NodeFile {
     pub seeds: Vec<Seed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blobs: Option<BucketConfig>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tls: TlsConfig,
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: LimitsConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,8 +98,8 @@ pub struct Testing {
     pub segment_events: std::num::NonZeroU64,
 }
 
-fn is_default(limits: &LimitsConfig) -> bool {
-    *limits == LimitsConfig::default()
+fn is_default<T: Default + PartialEq>(table: &T) -> bool {
+    *table == T::default()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -144,15 +171,23 @@ impl NodeFile {
     }
 
     /// Returns the addresses that others use to reach this node.
-    pub fn addresses(&self) -> forge_event::Addresses {
-        let advertised = |at: SocketAddr| match &self.advertise {
-            Some(host) => format!("{host}:{}", at.port()),
-            None => at.to_string(),
-        };
-        forge_event::Addresses {
-            rest: advertised(self.listen.rest),
-            agents: advertised(self.listen.agents),
-            peers: advertised(self.listen.peers),
+    ///
+    /// # Errors
+    /// [`AddressError`] if the listen or advertised addresses cannot work.
+    pub fn addresses(&self) -> Result<Addresses, AddressError> {
+        if self.plain_rest && !self.listen.rest.ip().is_loopback() {
+            return Err(AddressError::PlainBeyondLoopback(self.listen.rest));
         }
+        let advertised = [&self.advertise, &self.advertise_agents, &self.advertise_peers].map(Option::as_deref);
+        addresses::published(self.listen, advertised)
+    }
+
+    /// Returns `peers` as `HOST:PORT`. The port defaults to the one on which this node listens for peers.
+    ///
+    /// # Errors
+    /// [`AddressError`] if one is malformed.
+    pub fn peer_hints(&self) -> Result<Vec<String>, AddressError> {
+        let hint = |peer: &String| Ok(peer.parse::<HostPort>()?.with_default_port(self.listen.peers.port()));
+        self.peers.iter().map(hint).collect()
     }
 }

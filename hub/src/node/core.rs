@@ -117,7 +117,9 @@ async fn serve_links(peers: Peers, mut inbox: Inbox, joining: mpsc::Sender<Incom
             incoming = inbox.recv(), if links.len() < LINKS_MAX => {
                 let Some(incoming) = incoming else { return };
                 match (incoming.kind, incoming.from) {
-                    (LinkKind::Forward, Peer::Member(_)) => drop(links.spawn(peers::serve(peers.clone(), incoming.link))),
+                    (LinkKind::Forward, Peer::Member(from)) => {
+                        links.spawn(peers::serve(peers.clone(), from, incoming.link));
+                    }
                     // If the queue is full, the link is dropped and the peer retries here or elsewhere.
                     (LinkKind::Blob, Peer::Member(_)) => drop(blobs.try_send(incoming)),
                     (LinkKind::Join, _) => drop(joining.try_send(incoming)),

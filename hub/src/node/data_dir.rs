@@ -19,7 +19,7 @@ pub const FORMAT: u32 = 2;
 
 /// The node's private key.
 pub const IDENTITY_FILE: &str = "node.key";
-/// The REST CA's certificate, which clients trust.
+/// The CA certificates that clients and agents trust for REST.
 pub const CA_FILE: &str = "ca.pem";
 /// The REST CA's private key.
 const CA_KEY_FILE: &str = "ca.key";

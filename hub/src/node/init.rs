@@ -1,6 +1,8 @@
 //! Initialises a data directory, either bootstrapping a new cluster or joining an existing one.
 
-use super::config::{ConfigError, Listen, NodeFile, Seed};
+use super::addresses::AddressError;
+use super::certificates::{self, CaFiles, CertificateError};
+use super::config::{ConfigError, Listen, NodeFile, Seed, TlsConfig};
 use super::data_dir::{
     ADMIN_KEY_FILE, DataDirError, FORMAT, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private,
 };
@@ -28,12 +30,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Settings for a new node.
-#[derive(Clone, Debug)]
+/// Settings for a new node. See [`NodeFile`] for their meaning.
+#[derive(Clone, Debug, Default)]
 pub struct Settings {
     pub listen: Listen,
     pub advertise: Option<String>,
+    pub advertise_agents: Option<String>,
+    pub advertise_peers: Option<String>,
     pub plain_rest: bool,
+    pub tls: TlsConfig,
+    pub ca: CaFiles,
 }
 
 #[derive(Clone, Debug)]
@@ -58,6 +64,10 @@ pub enum InitError {
     Identity(#[from] IdentityError),
     #[error("failed to create the REST CA")]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
     #[error("failed to create the log")]
     Log(#[from] OpenError),
     #[error("failed to bootstrap the cluster")]
@@ -100,8 +110,10 @@ impl Directory for NoPeers {
 pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<Founded, InitError> {
     let new_dir = NewDir::new(dir)?;
     let (identity, clock) = (prepare(dir)?, Clock::system());
+    let ca = settings.ca.add_to(RestCa::generate()?, &settings.tls)?;
     let file = node_file(NodeId(1).to_string(), cluster_name.to_owned(), settings);
-    let ca = RestCa::generate()?;
+    let addresses = file.addresses()?;
+    certificates::load(&file, &ca)?;
     save_ca(dir, &ca)?;
     let secret: [u8; key::SECRET_BYTES] = clock.random();
     let committed = Arc::new(CommittedWorld::default());
@@ -110,8 +122,7 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     forge_log::create(&log, NodeId(1), Some(identity.public_key())).map_err(OpenError::Store)?;
     let options = Options::production(NodeId(1), log);
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
-    let genesis =
-        Genesis { addresses: file.addresses(), public_key: identity.public_key(), admin_key: key::digest(&secret) };
+    let genesis = Genesis { addresses, public_key: identity.public_key(), admin_key: key::digest(&secret) };
     let log: Arc<dyn Log> = log;
     genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
     log.shutdown().await;
@@ -134,7 +145,10 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
     let new_dir = NewDir::new(dir)?;
     let identity = Arc::new(prepare(dir)?);
     // The node id and cluster name are filled in from the response.
-    let mut file = node_file(String::new(), String::new(), settings);
+    let mut file = node_file(String::new(), String::new(), settings.clone());
+    // Check as much as possible before spending the token. A generated CA stands in for the cluster's.
+    let addresses = file.addresses()?;
+    certificates::load(&file, &settings.ca.add_to(RestCa::generate()?, &file.tls)?)?;
     let public_key = identity.public_key();
     let local = SocketAddr::new(file.listen.peers.ip(), 0);
     let bound = QuicTransport::bind(identity, local, Arc::new(NoPeers));
@@ -148,7 +162,7 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 continue;
             }
         };
-        let request = join::JoinRequest { secret: token.secret, addresses: file.addresses() };
+        let request = join::JoinRequest { secret: token.secret, addresses: addresses.clone() };
         match join::request(link, request).await {
             Ok(welcome) => {
                 file.node = welcome.node.to_string();
@@ -157,7 +171,8 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 let created = forge_log::create(&log, welcome.node, Some(public_key));
                 created.map_err(|source| InitError::File { path: log, source })?;
                 file.seeds = welcome.members.iter().filter(|m| m.node != welcome.node).map(seed).collect();
-                save_ca(dir, &RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem })?;
+                let ca = RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem };
+                save_ca(dir, &settings.ca.add_to(ca, &file.tls)?)?;
                 file.save(dir)?;
                 new_dir.keep();
                 transport.close();
@@ -177,9 +192,13 @@ fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile
         cluster_name,
         listen: choose_free_ports(settings.listen),
         advertise: settings.advertise,
+        advertise_agents: settings.advertise_agents,
+        advertise_peers: settings.advertise_peers,
+        peers: Vec::new(),
         plain_rest: settings.plain_rest,
         seeds: Vec::new(),
         blobs: None,
+        tls: settings.tls,
         limits: LimitsConfig::default(),
         testing: None,
     }

@@ -1,5 +1,7 @@
 //! Node startup and shutdown: opens the data directory and wires the subsystems together.
 
+pub mod addresses;
+pub mod certificates;
 pub mod config;
 pub mod core;
 pub mod data_dir;
@@ -12,19 +14,21 @@ pub mod recover;
 #[cfg(test)]
 mod tests;
 
-use self::config::{ConfigError, Listen, NodeFile};
+use self::addresses::AddressError;
+use self::certificates::{CertificateError, Certificates};
+use self::config::{ConfigError, Listen, NodeFile, TlsConfig};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::{Peers, Refusal};
 use crate::cluster::{removal, voters};
 use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
-use crate::ingress::{self, RestCa, RestLimits, ServeError, Services, TlsError};
+use crate::ingress::{self, RestLimits, RestTls, Services};
 use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
 use crate::storage::kv::{self, Kv};
@@ -32,16 +36,15 @@ use crate::storage::past::{self, PastStates};
 use crate::storage::prune;
 use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
-use forge_event::{Addresses, NodeId, NodeMoved};
+use forge_event::{Addresses, NodeId};
 use forge_log::{Fault, Log, OpenError, Options, RaftLog};
 use forge_network::{Identity, IdentityError, Incoming, QuicTransport};
-use forge_projections::Command;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -56,8 +59,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const JOINERS_MAX: usize = 16;
 /// Maximum number of concurrent inbound blob transfers.
 const BLOB_LINKS_MAX: usize = 32;
-/// Retry interval for publishing the node's addresses.
-const PUBLISH_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
@@ -73,10 +74,10 @@ pub enum NodeError {
     Thread(#[source] io::Error),
     #[error("failed to listen for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { " (another process is using this port; stop it or choose another port with --listen)" } else { "" })]
     Listen { what: &'static str, address: SocketAddr, source: io::Error },
-    #[error("failed to set up TLS for REST")]
-    Tls(#[from] TlsError),
-    #[error("failed to start the REST server")]
-    Rest(#[from] ServeError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
     #[error("failed to open the blob directory")]
     Blobs(#[source] io::Error),
     #[error("failed to open the `{CHECKS_DIR}` directory")]
@@ -107,7 +108,7 @@ fn cannot_listen(what: &'static str, address: SocketAddr) -> impl Fn(io::Error) 
 /// let dir = tempfile::tempdir()?;
 /// let any_port = "127.0.0.1:0".parse()?;
 /// let listen = Listen { rest: any_port, agents: any_port, peers: any_port };
-/// init::found(dir.path(), "example", Settings { listen, advertise: None, plain_rest: true }).await?;
+/// init::found(dir.path(), "example", Settings { listen, plain_rest: true, ..Settings::default() }).await?;
 ///
 /// let node = Node::start(dir.path(), NodeFile::load(dir.path())?).await?;
 /// node.hub.barrier().await.expect("a single node is its own quorum");
@@ -123,8 +124,12 @@ pub struct Node {
     pub name: String,
     /// The bound addresses.
     pub listen: Listen,
+    /// The addresses that others use.
+    pub addresses: Addresses,
     pub plain_rest: bool,
-    pub ca_pem: Option<String>,
+    file: NodeFile,
+    certificates: Certificates,
+    refusal: watch::Receiver<Option<Refusal>>,
     stop: CancellationToken,
     listeners: CancellationToken,
     /// The REST and agent servers. They stop when `listeners` is cancelled, and all other tasks when `stop` is.
@@ -145,6 +150,9 @@ impl Node {
         if recover::is_unfinished(dir) {
             return Err(NodeError::Recovering(dir.to_owned()));
         }
+        file.addresses()?;
+        let metrics = Arc::new(Metrics::with_disk(dir.join(LOG_DIR)));
+        let certificates = Certificates::open(dir, &file, metrics.clone())?;
         let descriptors = os_limits::raise_descriptor_limit();
         // Check this before starting anything, since a misconfiguration needs the operator's attention.
         let bucket = match &file.blobs {
@@ -155,11 +163,9 @@ impl Node {
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
         let log_thread = LogThread::start().map_err(NodeError::Thread)?;
-        let ca = data_dir::load_ca(dir)?;
-        let ca_pem = (!file.plain_rest).then(|| ca.certificate.clone());
-        let resources =
-            NodeResources { bucket, rest: Some(RestAccess { ca_pem: ca_pem.clone() }), ..NodeResources::default() };
-        let metrics = Arc::new(Metrics::with_disk(dir.join(LOG_DIR)));
+        let (ca, serves_tls) = (certificates.ca.subscribe(), !file.plain_rest);
+        let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
+        let resources = NodeResources { bucket, rest: Some(rest), ..NodeResources::default() };
         let opening =
             open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
@@ -177,7 +183,7 @@ impl Node {
             metrics: metrics.clone(),
             activity: Arc::default(),
             login_links: forge_dashboard::LoginLinks::default(),
-            serves_tls: !file.plain_rest,
+            serves_tls,
             is_export: false,
         };
         // These run on the main runtime, off the log thread.
@@ -188,13 +194,13 @@ impl Node {
         tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
         tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
         tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
-        let secrets = JoinSecrets {
-            cluster_name: file.cluster_name.clone(),
-            ca_pem: ca.certificate.clone(),
-            ca_key_pem: ca.key.clone(),
-        };
-        let owner = hub.clone();
-        tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| join::serve(owner.clone(), secrets.clone(), link)));
+        let (owner, cluster_name, ca) = (hub.clone(), file.cluster_name.clone(), certificates.ca.subscribe());
+        tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| {
+            let ca = ca.borrow().clone();
+            let secrets =
+                JoinSecrets { cluster_name: cluster_name.clone(), ca_pem: ca.certificate, ca_key_pem: ca.key };
+            join::serve(owner.clone(), secrets, link)
+        }));
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
@@ -203,10 +209,16 @@ impl Node {
         listen.agents = agents.address();
         servers.spawn(agents.run(dispatcher, listeners.clone()));
         let limits = RestLimits::of(&file.limits, descriptors);
-        listen.rest = serve_rest(services.clone(), &file, &ca, limits, listeners.clone(), &mut servers)?;
-        let addresses = NodeFile { listen, ..file.clone() }.addresses();
-        tasks.spawn(run_until(stop.clone(), publish_addresses(hub.clone(), addresses)));
-        let (name, plain_rest) = (file.cluster_name, file.plain_rest);
+        let tls = certificates.tls.clone();
+        listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
+        let addresses = NodeFile { listen, ..file.clone() }.addresses()?;
+        let (refuse, refusal) = watch::channel(None);
+        let (peers, announced) = (services.peers.clone(), addresses.clone());
+        let seeds: Vec<NodeId> = seed_nodes(&file).iter().map(|seed| seed.node).collect();
+        tasks.spawn(run_until(listeners.clone(), async move {
+            refuse.send_replace(Some(peers.announce(announced, seeds).await));
+        }));
+        let (name, plain_rest) = (file.cluster_name.clone(), file.plain_rest);
         let dir = dir.to_owned();
         Ok(Node {
             hub,
@@ -214,8 +226,11 @@ impl Node {
             dir,
             name,
             listen,
+            addresses,
             plain_rest,
-            ca_pem,
+            file,
+            certificates,
+            refusal,
             stop,
             listeners,
             servers,
@@ -225,9 +240,31 @@ impl Node {
         })
     }
 
+    /// Returns a URL of the REST API that works on this machine.
     pub fn url(&self) -> String {
         let scheme = if self.plain_rest { "http" } else { "https" };
-        format!("{scheme}://{}", self.listen.rest)
+        // The operator's certificate need not cover the listen address.
+        match self.listen.rest.ip().is_unspecified() || self.file.tls.certificate.is_some() {
+            true => format!("{scheme}://{}", self.addresses.rest),
+            false => format!("{scheme}://{}", self.listen.rest),
+        }
+    }
+
+    /// Reads the CA and the certificate again, and uses them for new connections, assignments and joining nodes.
+    ///
+    /// # Errors
+    /// [`CertificateError`]. The node keeps its current certificates.
+    pub fn reload_certificates(&self, tls: TlsConfig) -> Result<(), CertificateError> {
+        self.certificates.reload(&self.dir, &NodeFile { tls, ..self.file.clone() })
+    }
+
+    /// Resolves if the cluster refuses this process as its node. The process must then exit without draining.
+    pub async fn refused(&self) -> Refusal {
+        let refusal = self.refusal.clone().wait_for(Option::is_some).await.ok().and_then(|refusal| refusal.clone());
+        match refusal {
+            Some(refusal) => refusal,
+            None => std::future::pending().await,
+        }
     }
 
     /// Returns the path of a single-use link that logs in to the dashboard with this API key.
@@ -255,6 +292,7 @@ impl Node {
     /// Shuts down gracefully: transfers leadership, finishes in-flight requests and stops all tasks.
     pub async fn drain(mut self) {
         self.listeners.cancel();
+        self.services.peers.announce_shutdown().await;
         if self.hub.is_leader() {
             hand_over(&self.hub, &self.services.peers).await;
         }
@@ -263,7 +301,7 @@ impl Node {
         self.stop.cancel();
         finish(&mut self.tasks).await;
         self.hub.log().shutdown().await;
-        self.transport.close();
+        self.transport.shutdown().await;
     }
 }
 
@@ -308,7 +346,7 @@ async fn open(
     stop: CancellationToken,
 ) -> Result<(Arc<QuicTransport>, core::Core), NodeError> {
     let committed = Arc::new(CommittedWorld::default());
-    let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file)));
+    let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
     let mut options = Options::production(node, dir.join(LOG_DIR));
@@ -348,11 +386,12 @@ async fn open(
 
 /// Transfers leadership to the most up-to-date voter, or to a reserve node if there is no other voter.
 async fn hand_over(hub: &Hub, peers: &Peers) {
-    let voter = voters::successor(&hub.log().status(), |_| true);
-    let reserve = peers.member_statuses().into_iter().flatten().find(|m| m.in_reserve).map(|m| m.node);
-    let Some(next) = voter.or(reserve) else { return };
+    let is_running = |node| !peers.statuses().is_stopped(node);
+    let voter = voters::successor(&hub.log().status(), is_running);
+    let reserve = peers.member_statuses().into_iter().flatten().find(|m| m.in_reserve && is_running(m.node));
+    let Some(next) = voter.or(reserve.map(|m| m.node)) else { return };
     if let Err(error) = peers.transfer_leadership(next).await {
-        warn!(?error, "failed to transfer leadership");
+        info!(?error, "shutting down without transferring leadership");
         return;
     }
     let votes = || hub.log().status().members.iter().any(|m| m.node == hub.node() && m.voter);
@@ -365,7 +404,7 @@ async fn hand_over(hub: &Hub, peers: &Peers) {
         }
     });
     if handed.await.is_err() {
-        warn!(to = %next, "timed out waiting for the new leader to take over");
+        info!(to = %next, "shutting down before the new leader has taken over");
     }
 }
 
@@ -397,52 +436,20 @@ async fn serve_links<F: Future<Output = ()> + Send + 'static>(
 
 fn serve_rest(
     services: Services,
-    file: &NodeFile,
-    ca: &RestCa,
+    address: SocketAddr,
+    tls: Option<RestTls>,
     limits: RestLimits,
     shutdown: CancellationToken,
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, NodeError> {
-    let address = file.listen.rest;
     let bad = cannot_listen("REST", address);
     let listener = TcpListener::bind(address).map_err(bad)?;
     listener.set_nonblocking(true).map_err(bad)?;
     let bound = listener.local_addr().map_err(bad)?;
-    if file.plain_rest && !bound.ip().is_loopback() {
-        return Err(ServeError::PlainBeyondLoopback { address: bound }.into());
-    }
-    let tls = if file.plain_rest {
-        None
-    } else {
-        let mut hosts = vec![bound.ip().to_string(), "localhost".to_owned(), "127.0.0.1".to_owned()];
-        hosts.extend(file.advertise.clone());
-        hosts.dedup();
-        Some(ca.issue(&hosts)?)
-    };
     tasks.spawn(async move {
         if let Err(error) = ingress::serve(services, listener, tls, limits, shutdown).await {
             error!(%error, "REST server failed");
         }
     });
     Ok(bound)
-}
-
-/// Publishes the node's addresses if they differ from those in the state.
-async fn publish_addresses(hub: Hub, addresses: Addresses) {
-    let node: NodeId = hub.node();
-    loop {
-        let known = hub.read(|w| w.cluster.node(node).map(|n| n.addresses.clone()));
-        match known {
-            Some(known) if known == addresses => return,
-            Some(_) => {
-                let fact = NodeMoved { node, addresses: addresses.clone() };
-                if hub.command(Command::Fact(fact.into())).await.is_ok() {
-                    info!(%node, "published new node addresses");
-                    return;
-                }
-            }
-            None => {}
-        }
-        tokio::time::sleep(PUBLISH_RETRY).await;
-    }
 }

@@ -54,6 +54,8 @@ pub struct Recovered {
 pub enum RecoverError {
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    Address(#[from] super::addresses::AddressError),
     #[error("failed to load the node's key")]
     Identity(#[from] IdentityError),
     #[error("failed to open the log; if the node is running, stop it first")]
@@ -131,7 +133,7 @@ async fn make_only_member(
     failed: bool,
     changed: &mut bool,
 ) -> Result<Recovered, RecoverError> {
-    let node = file.node(dir)?;
+    let (node, addresses) = (file.node(dir)?, file.addresses()?);
     let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
     let (log, committed) = open(node, dir).await?;
     let mut others = committed.read(SeedNode::all);
@@ -148,9 +150,7 @@ async fn make_only_member(
     let mark = dir.join(MARK_FILE);
     set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;
     *changed = true;
-    make_sole_voter(Options::production(node, dir.join(LOG_DIR)), file.addresses().peers)
-        .await
-        .map_err(OpenError::Store)?;
+    make_sole_voter(Options::production(node, dir.join(LOG_DIR)), addresses.peers).await.map_err(OpenError::Store)?;
 
     let (log, committed) = open(node, dir).await?;
     let removed = remove(node, &log, &committed).await;

@@ -15,7 +15,7 @@ async fn new_cluster() -> (TempDir, Founded) {
     let dir = tempfile::tempdir().expect("create temp dir");
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let listen = Listen { rest: any_port, agents: any_port, peers: any_port };
-    let settings = Settings { listen, advertise: None, plain_rest: true };
+    let settings = Settings { listen, plain_rest: true, ..Settings::default() };
     let founded = init::found(dir.path(), "test", settings).await.expect("bootstrap cluster");
     (dir, founded)
 }

@@ -52,25 +52,29 @@ pub struct Sequencer {
 /// In-flight appends, oldest first. Each resolves to its outcome and latency.
 type Appends = FuturesOrdered<BoxFuture<'static, (Appended, Duration)>>;
 
+/// Shorter stalls are not logged, because every leadership transfer can cause one.
+const STALL_LOGGED_MIN: Duration = Duration::from_secs(1);
+
 /// A period during which no batch commits. Its start and end are each logged once.
 #[derive(Default)]
 struct Stall {
     since: Option<Instant>,
     batches: u64,
+    is_logged: bool,
 }
 
 impl Stall {
     fn lost(&mut self, why: &dyn std::fmt::Debug) {
         self.batches += 1;
-        if self.since.is_none() {
-            self.since = Some(Instant::now());
+        if self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_LOGGED_MIN && !self.is_logged {
+            self.is_logged = true;
             warn!(?why, "leader cannot commit batches");
         }
     }
 
     fn committed(&mut self) {
-        if let Some(since) = self.since.take() {
-            let (seconds, batches) = (since.elapsed().as_secs_f32(), std::mem::take(&mut self.batches));
+        if let Stall { since: Some(since), batches, is_logged: true } = std::mem::take(self) {
+            let seconds = since.elapsed().as_secs_f32();
             info!(seconds, batches, "leader is committing batches again");
         }
     }

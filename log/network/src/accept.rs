@@ -191,7 +191,8 @@ fn deliver(
     receiver: QuicReceiver,
 ) {
     let link = Link::new(Box::new(sender), Box::new(receiver));
-    if inbox.try_send(Incoming { from, kind, link }).is_err() {
+    // A closed inbox means that the node is shutting down.
+    if let Err(mpsc::error::TrySendError::Full(_)) = inbox.try_send(Incoming { from, kind, link }) {
         tracing::warn!(?from, ?kind, "dropped an incoming link: the inbox is full");
     }
 }

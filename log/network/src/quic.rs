@@ -8,7 +8,8 @@ use crate::settings::ConnectionSettings;
 use crate::socket::bind_endpoint;
 use crate::tls::TLS_NAME;
 use forge_event::NodeId;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, select_ok};
 use quinn::{AckFrequencyConfig, Connection, Endpoint, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use std::collections::HashMap;
 use std::io;
@@ -17,12 +18,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The ALPN identifier of the peer protocol, which includes its version.
 const PROTOCOL: &[u8] = b"forge-peer/2";
 /// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CLOSE_DEADLINE: Duration = Duration::from_millis(250);
+/// How long a peer's address is tried before its alternatives are tried as well.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// Bounds of the exponential backoff after a failed connection attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -48,6 +52,10 @@ pub trait Directory: Send + Sync + 'static {
     fn public_key(&self, node: NodeId) -> Option<PublicKey>;
     /// The node's peer address, as `host:port`.
     fn address(&self, node: NodeId) -> Option<String>;
+    /// Other addresses at which the node may be found if it has moved. Wrong ones are harmless, as its key is pinned.
+    fn alternative_addresses(&self, _node: NodeId) -> Vec<String> {
+        Vec::new()
+    }
     /// The node that owns `key`.
     fn node_of(&self, key: &PublicKey) -> Option<NodeId>;
 }
@@ -115,6 +123,13 @@ impl QuicTransport {
         self.dialer.endpoint.close(VarInt::from_u32(0), b"shutting down");
     }
 
+    /// Like [`QuicTransport::close`], but waits briefly for the peers to be told, so that they reconnect at once when
+    /// this node is back.
+    pub async fn shutdown(&self) {
+        self.close();
+        let _ = timeout(CLOSE_DEADLINE, self.dialer.endpoint.wait_idle()).await;
+    }
+
     /// Requests the connection to a peer, connecting first if necessary.
     fn connection(&self, to: NodeId) -> io::Result<oneshot::Receiver<io::Result<Connection>>> {
         let queue = {
@@ -146,7 +161,7 @@ impl Dialer {
             let result = match (&present, pin, self.directory.address(to)) {
                 (Some((connection, _)), _, _) => Ok(connection.clone()),
                 (None, Some(_), Some(_)) if Instant::now() < not_before => Err(io::ErrorKind::NotConnected.into()),
-                (None, Some(pin), Some(address)) => self.connect(&address, pin).await.inspect(|connection| {
+                (None, Some(pin), Some(address)) => self.find(to, &address, pin).await.inspect(|connection| {
                     present = Some((connection.clone(), pin));
                 }),
                 (None, _, _) => Err(not_in_directory(to)),
@@ -162,13 +177,34 @@ impl Dialer {
         }
     }
 
+    /// Connects to a peer at `address` or, failing that, at one of its alternative addresses.
+    async fn find(&self, to: NodeId, address: &str, pin: PublicKey) -> io::Result<Connection> {
+        let mut attempts = vec![self.connect(address, pin).boxed()];
+        for other in self.directory.alternative_addresses(to).into_iter().filter(|other| other != address) {
+            attempts.push(Box::pin(async move {
+                sleep(HEAD_START).await;
+                self.connect(&other, pin).await
+            }));
+        }
+        select_ok(attempts).await.map(|(connection, _)| connection)
+    }
+
+    /// Connects to whichever of a name's IP addresses responds first with the key `pin`.
     async fn connect(&self, address: &str, pin: PublicKey) -> io::Result<Connection> {
         let mut config = self.identity.client_config(PROTOCOL, pin);
         config.transport_config(Arc::new(transport_config()));
         let connect = async {
-            let address = lookup_host(address).await?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let connecting = self.endpoint.connect_with(config, address, TLS_NAME).map_err(io::Error::other)?;
-            connecting.await.map_err(io::Error::from)
+            let (mut attempts, mut reason) = (Vec::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));
+            for socket in lookup_host(address).await? {
+                match self.endpoint.connect_with(config.clone(), socket, TLS_NAME) {
+                    Ok(connecting) => attempts.push(connecting),
+                    Err(error) => reason = io::Error::other(error),
+                }
+            }
+            if attempts.is_empty() {
+                return Err(reason);
+            }
+            select_ok(attempts).await.map(|(connection, _)| connection).map_err(io::Error::from)
         };
         timeout(CONNECT_DEADLINE, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
@@ -182,7 +218,7 @@ impl Transport for QuicTransport {
             return Box::pin(async move {
                 let peer = dialer.directory.address(to).zip(dialer.directory.public_key(to));
                 let (address, pin) = peer.ok_or_else(|| not_in_directory(to))?;
-                open(&dialer.connect(&address, pin).await?, kind).await
+                open(&dialer.find(to, &address, pin).await?, kind).await
             });
         }
         let connection = self.connection(to);

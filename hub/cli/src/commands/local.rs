@@ -7,7 +7,7 @@ use crate::client::{Client, Request};
 use crate::contexts::{Context, Contexts};
 use crate::fail::{AUTH, CONFLICT, Failure, OTHER, UNAVAILABLE};
 use crate::local::dev::{Dev, DevOptions};
-use crate::local::hub::ListenFlags;
+use crate::local::hub::{InitFlags, RunFlags};
 use crate::local::{agent, demo, hub, ready, signal};
 use crate::output::{self, Column, column, field};
 use clap::Subcommand;
@@ -24,7 +24,7 @@ use forge_projections::genesis::DEFAULT_PROJECT;
 use serde::Serialize;
 use serde_json::json;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -52,7 +52,8 @@ pub enum HubVerb {
     #[command(after_help = "Examples:
   forge hub init --data D1 && forge hub run --data D1
   forge cluster add              prints a join token for the next node:
-  forge hub init --data D2 --join TOKEN && forge hub run --data D2")]
+  forge hub init --data D2 --join TOKEN && forge hub run --data D2
+  forge hub init --data D --listen [::]:7400 --advertise hub1.example.org --tls-cert chain.pem --tls-key key.pem")]
     Init {
         /// Data directory of the node
         #[arg(long)]
@@ -63,11 +64,8 @@ pub enum HubVerb {
         /// Join an existing cluster, using a token from `forge cluster add`
         #[arg(long, value_name = "TOKEN")]
         join: Option<String>,
-        /// Serve REST without TLS (loopback addresses only)
-        #[arg(long)]
-        plain_rest: bool,
         #[command(flatten)]
-        flags: ListenFlags,
+        flags: InitFlags,
     },
     /// Recover a cluster from a single node after permanently losing quorum
     #[command(after_help = RECOVER_HELP)]
@@ -80,15 +78,18 @@ pub enum HubVerb {
         force_i_understand: bool,
     },
     /// Run a node until SIGTERM or Ctrl-C
+    #[command(after_help = "Signals:
+  SIGTERM, SIGINT   hand over leadership, finish requests and exit; a second one exits immediately
+  SIGHUP            reload the certificates
+
+After all nodes have moved, start each with its own new address and those of the others:
+  forge hub run --data DIR --listen 10.1.0.1:7400 --peer 10.1.0.2,10.1.0.3")]
     Run {
         /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
         #[command(flatten)]
-        flags: ListenFlags,
-        /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
-        #[arg(long, value_name = "SIZE", value_parser = hub::work_memory)]
-        work_memory: Option<forge_hub::budget::WorkMemory>,
+        flags: RunFlags,
     },
 }
 
@@ -172,14 +173,15 @@ fn init_logging(level: &str, verbose: bool) {
     let filter = tracing_subscriber::EnvFilter::try_new(log_filter(chosen.as_deref().unwrap_or(&default)));
     let filter = filter.unwrap_or_else(|_| log_filter(&default).into());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(output::stderr_has_color());
-    let log = log.with_writer(std::io::stderr);
+    let log = log.with_writer(|| crate::stdio::LogWriter);
     let _ = log.try_init();
 }
 
-/// Silences the Raft library, which logs every missed heartbeat, unless the filter mentions it explicitly.
+/// Silences the Raft library unless the filter mentions it. It logs missed heartbeats and even an orderly stop as
+/// errors, and the node reports real failures itself.
 fn log_filter(filter: &str) -> String {
     let raft = forge_log::RAFT_TARGET;
-    if filter.contains(raft) { filter.into() } else { format!("{filter},{raft}=error") }
+    if filter.contains(raft) { filter.into() } else { format!("{filter},{raft}=off") }
 }
 
 fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
@@ -312,9 +314,9 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
         _ => init_logging("warn", global.verbose),
     }
     match verb {
-        HubVerb::Init { data, cluster_name, join, plain_rest, flags } => {
+        HubVerb::Init { data, cluster_name, join, flags } => {
             let node =
-                block(hub::init(&data, &cluster_name, join.as_deref(), &flags, plain_rest))?.map_err(init_failure)?;
+                block(hub::init(&data, &cluster_name, join.as_deref(), flags.settings()))?.map_err(init_failure)?;
             output::object(global.output, &node, INITIALIZED);
             let mut next = vec![run_command(&data)];
             if join.is_none() {
@@ -339,8 +341,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &[run_command(&data)]);
             Ok(0)
         }
-        HubVerb::Run { data, flags, work_memory } => {
-            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, work_memory, global.output))?
+        HubVerb::Run { data, flags } => {
+            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output))?
         }
     }
 }
@@ -352,16 +354,12 @@ fn run_command(data: &Path) -> String {
 /// Returns the command that saves a new cluster's URL and admin key as a context.
 fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     let file = NodeFile::load(data).map_err(anyhow::Error::from)?;
-    let mut at = file.listen.rest;
-    if at.ip().is_unspecified() {
-        at.set_ip(Ipv4Addr::LOCALHOST.into());
-    }
-    let host = file.advertise.map_or_else(|| at.to_string(), |host| format!("{host}:{}", at.port()));
+    let host = file.addresses().map_err(anyhow::Error::from)?.rest;
     let (name, directory) = (output::shell_word(name), data.to_string_lossy());
     let of = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
     let url = match file.plain_rest {
-        true => format!("http://{host}"),
-        false => format!("https://{host} --ca {}", of(CA_FILE)),
+        true => output::shell_word(&format!("http://{host}")).into_owned(),
+        false => format!("{} --ca {}", output::shell_word(&format!("https://{host}")), of(CA_FILE)),
     };
     Ok(format!("forge context add {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }
@@ -434,6 +432,7 @@ fn init_failure(error: anyhow::Error) -> Failure {
             Failure::new(UNAVAILABLE, "unreachable", detail)
         }
         Some(InitError::Taken(_) | InitError::WrongToken) => Failure::usage(detail),
+        Some(InitError::Address(_) | InitError::Certificate(_)) => Failure::usage(detail),
         _ if error.is::<forge_protocol::TokenError>() => Failure::usage(detail),
         _ => Failure::from(error),
     }
@@ -474,8 +473,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_logs_only_errors_unless_the_filter_mentions_it() {
-        assert_eq!(log_filter("info"), "info,openraft=error");
+    fn raft_is_silent_unless_the_filter_mentions_it() {
+        assert_eq!(log_filter("info"), "info,openraft=off");
         assert_eq!(log_filter("info,openraft=debug"), "info,openraft=debug");
     }
 }

@@ -138,7 +138,7 @@ async fn start_node(options: &DevOptions, number: usize, cluster: Option<&Client
     let directory = options.data.join(format!("n{}", number + 1));
     let listen = listen_of(options, number);
     if !holds_a_node(&directory) {
-        let settings = Settings { listen, advertise: None, plain_rest: true };
+        let settings = Settings { listen, plain_rest: true, ..Settings::default() };
         match cluster {
             None => drop(init::found(&directory, "dev", settings).await?),
             Some(client) => {

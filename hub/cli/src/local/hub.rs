@@ -3,12 +3,14 @@
 use super::ready::Ready;
 use super::signal;
 use crate::commands::CommandResult;
-use crate::fail::{Failure, OTHER, STORAGE_FAILED};
+use crate::fail::{CONFLICT, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
 use crate::output::{self, Format};
+use crate::stdio;
 use anyhow::{Context, Result};
 use bytesize::ByteSize;
 use forge_hub::budget::WorkMemory;
-use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT};
+use forge_hub::node::certificates::CaFiles;
+use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT, TlsConfig};
 use forge_hub::node::data_dir::{self, RecoveryAdvice};
 use forge_hub::node::init::{self, Settings};
 use forge_hub::node::{Node, NodeError, STORAGE_EXIT};
@@ -29,9 +31,91 @@ pub struct ListenFlags {
     /// Listen address for other nodes (QUIC over UDP)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen_peers: Option<SocketAddr>,
-    /// Host name or IP address at which clients, agents and other nodes can reach this node
-    #[arg(long, value_name = "HOST")]
+    /// Host name or IP address at which others reach this node; with a port, agents and peers use the next two
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
+    /// Address at which agents reach this node, if it differs
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise_agents: Option<String>,
+    /// Address at which other nodes reach this node, if it differs
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise_peers: Option<String>,
+}
+
+/// Options for the certificate of the REST API.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct TlsFlags {
+    /// Serve this certificate chain (PEM, leaf first) instead of issuing one; read again on SIGHUP
+    #[arg(long, value_name = "FILE", requires = "tls_key", value_parser = absolute)]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key for --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert", value_parser = absolute)]
+    pub tls_key: Option<PathBuf>,
+    /// Another host name or IP address for the certificate, such as a load balancer's (repeatable)
+    #[arg(long, value_name = "HOST")]
+    pub tls_name: Vec<String>,
+}
+
+/// The paths are stored in `node.toml`, so they must not depend on the working directory.
+fn absolute(path: &str) -> std::io::Result<PathBuf> {
+    std::path::absolute(path)
+}
+
+impl TlsFlags {
+    pub fn apply_to(&self, base: TlsConfig) -> TlsConfig {
+        TlsConfig {
+            certificate: self.tls_cert.clone().or(base.certificate),
+            key: self.tls_key.clone().or(base.key),
+            names: [base.names, self.tls_name.clone()].concat(),
+        }
+    }
+}
+
+/// The options of `forge hub init` that configure the node.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct InitFlags {
+    /// Serve REST without TLS (loopback addresses only)
+    #[arg(long, conflicts_with = "tls_ca")]
+    pub plain_rest: bool,
+    #[command(flatten)]
+    pub addresses: ListenFlags,
+    #[command(flatten)]
+    pub tls: TlsFlags,
+    /// CA certificate (PEM) that clients and agents trust: the root of --tls-cert, or the CA of --tls-ca-key
+    #[arg(long, value_name = "FILE")]
+    pub tls_ca: Option<PathBuf>,
+    /// Issue certificates with this CA key (PKCS #8 PEM) instead of generating one; joining nodes receive a copy
+    #[arg(long, value_name = "FILE", requires = "tls_ca")]
+    pub tls_ca_key: Option<PathBuf>,
+}
+
+impl InitFlags {
+    pub fn settings(&self) -> Settings {
+        Settings {
+            listen: self.addresses.apply_to(Listen::default()),
+            advertise: self.addresses.advertise.clone(),
+            advertise_agents: self.addresses.advertise_agents.clone(),
+            advertise_peers: self.addresses.advertise_peers.clone(),
+            plain_rest: self.plain_rest,
+            tls: self.tls.apply_to(TlsConfig::default()),
+            ca: CaFiles { certificate: self.tls_ca.clone(), key: self.tls_ca_key.clone() },
+        }
+    }
+}
+
+/// The options of `forge hub run`, which take precedence over `node.toml`.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct RunFlags {
+    #[command(flatten)]
+    pub addresses: ListenFlags,
+    /// Also look for the other nodes at this peer address, after they have moved (repeatable)
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
+    pub peer: Vec<String>,
+    #[command(flatten)]
+    pub tls: TlsFlags,
+    /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
+    #[arg(long, value_name = "SIZE", value_parser = work_memory)]
+    pub work_memory: Option<WorkMemory>,
 }
 
 impl ListenFlags {
@@ -77,15 +161,7 @@ pub struct Initialized {
 ///
 /// # Errors
 /// Fails with [`init::InitError`], or if the join token is malformed.
-pub async fn init(
-    data: &Path,
-    cluster_name: &str,
-    join: Option<&str>,
-    flags: &ListenFlags,
-    plain_rest: bool,
-) -> Result<Initialized> {
-    let settings =
-        Settings { listen: flags.apply_to(Listen::default()), advertise: flags.advertise.clone(), plain_rest };
+pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings: Settings) -> Result<Initialized> {
     let ca = data.join(data_dir::CA_FILE);
     match join {
         None => {
@@ -111,10 +187,15 @@ pub async fn init(
 ///
 /// # Errors
 /// Fails if the configuration file is missing or invalid.
-pub fn settings(data: &Path, flags: &ListenFlags) -> Result<NodeFile> {
+pub fn settings(data: &Path, flags: &RunFlags) -> Result<NodeFile> {
     let mut file = NodeFile::load(data)?;
-    file.listen = flags.apply_to(file.listen);
-    file.advertise = flags.advertise.clone().or(file.advertise);
+    file.listen = flags.addresses.apply_to(file.listen);
+    file.advertise = flags.addresses.advertise.clone().or(file.advertise);
+    file.advertise_agents = flags.addresses.advertise_agents.clone().or(file.advertise_agents);
+    file.advertise_peers = flags.addresses.advertise_peers.clone().or(file.advertise_peers);
+    file.peers.extend_from_slice(&flags.peer);
+    file.tls = flags.tls.apply_to(file.tls);
+    file.limits.work_memory_bytes = flags.work_memory.or(file.limits.work_memory_bytes);
     Ok(file)
 }
 
@@ -145,19 +226,32 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
 /// Runs a node until SIGTERM or SIGINT, and returns the exit code. Prints a line once REST is ready.
 ///
 /// # Errors
-/// Fails if the node cannot start.
-pub async fn run(data: &Path, flags: &ListenFlags, work_memory: Option<WorkMemory>, output: Format) -> CommandResult {
-    let shutdown = signal::shutdown().context("installing signal handlers").map_err(Failure::from)?;
-    let mut file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
-    file.limits.work_memory_bytes = work_memory.or(file.limits.work_memory_bytes);
+/// Fails if the node cannot start, or the cluster refuses it.
+pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult {
+    let mut shutdown = std::pin::pin!(signal::shutdown().context("installing signal handlers")?);
+    let mut hangups = signal::hangups().context("installing signal handlers")?;
+    let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
     let name = file.node.clone();
-    let node = Node::start(data, file).await.map_err(|error| startup_failure(error.into(), &name, data))?;
+    let node = tokio::select! { biased;
+        // Replaying a long log takes a while, and nothing is being served yet.
+        () = &mut shutdown => exit_now(0),
+        node = Node::start(data, file) => node.map_err(|error| startup_failure(error.into(), &name, data))?,
+    };
+    let reload = async {
+        while hangups.recv().await.is_some() {
+            match settings(data, flags).and_then(|file| Ok(node.reload_certificates(file.tls)?)) {
+                Ok(()) => tracing::info!("reloaded certificates"),
+                Err(error) => tracing::error!("failed to reload certificates; keeping the current ones: {error:#}"),
+            }
+        }
+        std::future::pending::<std::convert::Infallible>().await
+    };
     let line = Ready {
         context: node.name.clone(),
         url: node.url(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
-        ca: node.ca_pem.as_ref().map(|_| data.join(data_dir::CA_FILE).display().to_string()),
+        ca: (!node.plain_rest).then(|| data.join(data_dir::CA_FILE).display().to_string()),
         data: data.display().to_string(),
         node: Some(node.hub.node().to_string()),
         ..Ready::new()
@@ -170,19 +264,31 @@ pub async fn run(data: &Path, flags: &ListenFlags, work_memory: Option<WorkMemor
     tokio::select! { biased;
         fault = node.fatal() => {
             storage_failed(&fault.to_string(), &node.recovery_advice()).print(output);
-            Ok(STORAGE_EXIT)
+            return Ok(STORAGE_EXIT);
         }
-        () = shutdown => {
-            node.drain().await;
-            Ok(0)
+        refusal = node.refused() => {
+            let failure = Failure::new(CONFLICT, refusal.code(), refusal.to_string());
+            return Err(refusal.fixes().into_iter().fold(failure, Failure::with_fix));
         }
+        () = shutdown => tracing::info!("shutting down; send the signal again to exit immediately"),
         () = node.removed() => {
             let id = node.hub.node();
             output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
-            node.drain().await;
-            Ok(0)
         }
+        never = reload => match never {},
     }
+    let again = signal::shutdown().context("installing signal handlers")?;
+    tokio::select! { biased;
+        () = again => exit_now(INTERRUPTED),
+        () = node.drain() => tracing::info!("stopped"),
+    }
+    Ok(0)
+}
+
+/// Exits without waiting for any task or thread. Like a crash, this loses nothing that was acknowledged.
+fn exit_now(code: u8) -> ! {
+    stdio::flush();
+    std::process::exit(code.into())
 }
 
 #[cfg(test)]

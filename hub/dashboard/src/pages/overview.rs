@@ -129,10 +129,16 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         let detail = "Running shards continue, but new jobs are rejected until a majority of the nodes is reachable.";
         issues.push(issue("error", "No cluster leader", detail, "/cluster"));
     }
-    for member in cluster.members.iter().filter(|member| member.state == MemberState::Lost) {
+    for member in &cluster.members {
+        let (title, what) = match member.state {
+            MemberState::Lost => ("Node lost", "is not responding"),
+            MemberState::Stalled => ("Node stalled", "is not storing log entries"),
+            MemberState::Repairing => ("Node rolled back", "does not vote until it has caught up"),
+            _ => continue,
+        };
         let tolerated = counted(cluster.quorum.failure_tolerance, "more failure");
-        let detail = format!("Node {} is not responding. The cluster can tolerate {tolerated}.", member.id);
-        issues.push(issue("error", "Node lost", detail, "/cluster"));
+        let detail = format!("Node {} {what}. The cluster can tolerate {tolerated}.", member.id);
+        issues.push(issue("error", title, detail, "/cluster"));
     }
     for member in &cluster.members {
         if let Some(free) = member.disk_free.filter(|free| *free < DISK_FREE_BYTES_MIN).map(bytes) {

@@ -4,6 +4,7 @@ use super::{MemberStatus, PeerRequest, PeerResponse, Peers, TransferError, reque
 use crate::cluster::voters;
 use crate::handle::LEADER_RETRY_DELAY;
 use forge_event::NodeId;
+use forge_log::Health;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,8 +20,8 @@ impl Peers {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
             let result = self.try_transfer(to).await;
-            // The target may be in the middle of being promoted or demoted.
-            let retry = matches!(result, Err(TransferError::NoLeader | TransferError::NotAVoter | TransferError::Busy));
+            // The target may be in the middle of being promoted or demoted, or may have only just started.
+            let retry = !matches!(result, Ok(()) | Err(TransferError::Rejected { .. } | TransferError::Unknown));
             if !retry || Instant::now() + LEADER_RETRY_DELAY >= deadline {
                 return result;
             }
@@ -46,6 +47,10 @@ impl Peers {
     pub(super) async fn transfer_as_leader(&self, to: NodeId) -> Result<(), TransferError> {
         let log = self.hub.log();
         let members = self.member_statuses_as_leader().unwrap_or_default();
+        // Writes would pause until the transfer has timed out.
+        if members.iter().any(|m| m.node == to && matches!(m.health, Health::Lost | Health::Stalled)) {
+            return Err(TransferError::NotReplicating);
+        }
         if members.iter().any(|m| m.node == to && m.in_reserve) {
             let voters = log.status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
             log.set_voters(voters.chain([to]).collect()).await?;
@@ -58,6 +63,17 @@ impl Peers {
         self.member_statuses_as_leader().or_else(|| self.statuses.members())
     }
 
+    /// Like [`Peers::member_statuses`], but asks the leader now.
+    pub async fn current_member_statuses(&self) -> Option<Vec<MemberStatus>> {
+        match self.hub.leader()? {
+            leader if leader == self.hub.node() => self.member_statuses_as_leader(),
+            leader => match request(&self.transport, leader, PeerRequest::Members).await {
+                Ok((PeerResponse::Members(members), _)) => members,
+                _ => None,
+            },
+        }
+    }
+
     /// Returns this node's view of the members if it is the leader.
     pub(super) fn member_statuses_as_leader(&self) -> Option<Vec<MemberStatus>> {
         let status = self.hub.log().status();
@@ -68,7 +84,7 @@ impl Peers {
             node: m.node,
             in_reserve: reserve.contains(&m.node),
             heard_ms: m.heard_ms,
-            silent_ms: if m.node == status.node { 0 } else { m.silent_ms(&status.role).unwrap_or(0) },
+            health: if self.statuses.is_stopped(m.node) { Health::Lost } else { status.health(m) },
             matched: m.matched,
             lag: m.lag,
         });

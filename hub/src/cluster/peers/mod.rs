@@ -1,11 +1,13 @@
-//! Node-to-node RPC: command forwarding, status polling and leadership transfer.
+//! Node-to-node RPC: announcements, command forwarding, status polling and leadership transfer.
 
+mod announce;
 mod forward;
 mod leadership;
 mod request;
 mod serve;
 mod statuses;
 
+pub use announce::{Announcement, Refusal, RunId, Verdict};
 pub use forward::forwarder;
 pub use request::{
     MemberStatus, NoResponse, NodeInfo, NodeStatus, PeerRequest, PeerResponse, TransferError, request,
@@ -31,13 +33,15 @@ pub struct Peers {
     pub(super) hub: Hub,
     transport: Arc<dyn Transport>,
     statuses: Arc<PeerStatuses>,
+    run: RunId,
     /// `None` for simulated nodes and exported logs.
     log_dir: Option<PathBuf>,
 }
 
 impl Peers {
     pub fn new(hub: Hub, transport: Arc<dyn Transport>, log_dir: Option<PathBuf>) -> Peers {
-        Peers { hub, transport, statuses: Arc::default(), log_dir }
+        let run = RunId(hub.clock().random());
+        Peers { hub, transport, statuses: Arc::default(), run, log_dir }
     }
 
     pub fn transport(&self) -> &Arc<dyn Transport> {
@@ -49,9 +53,13 @@ impl Peers {
         &self.statuses
     }
 
-    /// Returns this node's version, free disk space and wall-clock time.
+    /// Returns this node's version, condition and wall-clock time.
     pub fn node_info(&self) -> NodeInfo {
+        let status = self.hub.log().status();
         NodeInfo {
+            run: self.run,
+            is_repairing: status.repairing,
+            is_storage_degraded: status.storage_degraded,
             version: env!("CARGO_PKG_VERSION").into(),
             disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
             wall: self.hub.clock().now(),

@@ -1,11 +1,11 @@
 //! Unary RPCs between nodes: one request and one response per link.
 
-use super::{Peers, REQUEST};
+use super::{Announcement, Peers, REQUEST, RunId, Verdict};
 use crate::clock::Clock;
 use bytes::Bytes;
 use forge_api::running::AttemptProgress;
 use forge_event::{LeaseId, NodeId, Timestamp};
-use forge_log::MembershipError;
+use forge_log::{Health, MembershipError};
 use forge_network::{Link, LinkKind, Transport};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -15,10 +15,12 @@ use tokio::time::Instant;
 
 /// Timeout for a round trip.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces that for an announcement, whose receiver contacts the sender and may read or write the log.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum PeerRequest {
-    /// Asks for the node's version, free disk space and wall-clock time.
+    /// Asks for the node's version, condition and wall-clock time.
     NodeInfo,
     /// Asks the leader to transfer leadership to `to`.
     Transfer { to: NodeId },
@@ -26,6 +28,10 @@ pub enum PeerRequest {
     Members,
     /// Asks for what the node knows about the progress of running shards.
     Progress,
+    /// Asks whether the sender may run as its node.
+    Announce(Announcement),
+    /// Says that the sender is shutting down.
+    Shutdown(RunId),
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -36,6 +42,8 @@ pub enum PeerResponse {
     /// `None` if the node is not the leader.
     Members(Option<Vec<MemberStatus>>),
     Progress(Vec<(LeaseId, AttemptProgress)>),
+    Announce(Verdict),
+    Shutdown,
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -46,8 +54,7 @@ pub struct MemberStatus {
     pub in_reserve: bool,
     /// Time since its last heartbeat response, or `None` if it has never responded to this leader.
     pub heard_ms: Option<u64>,
-    /// Time since its last response, or since the start of the term if it has never responded.
-    pub silent_ms: u64,
+    pub health: Health,
     /// Index of the last log entry known to be on its disk.
     pub matched: Option<u64>,
     /// Replication lag, in log entries.
@@ -56,6 +63,11 @@ pub struct MemberStatus {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeInfo {
+    pub run: RunId,
+    /// Whether the node was rolled back and has not caught up yet.
+    pub is_repairing: bool,
+    /// Whether its disk is too full to store entries.
+    pub is_storage_degraded: bool,
     /// Version of the binary.
     pub version: String,
     /// Free space on the log's disk, or `None` if the node has no disk.
@@ -81,6 +93,8 @@ pub enum TransferError {
     NoLeader,
     /// The target is not a voter.
     NotAVoter,
+    /// The target is lost or stalled.
+    NotReplicating,
     /// Raft rejected the transfer.
     Rejected { reason: String },
     /// The leader received the request, but the outcome is unknown.
@@ -113,7 +127,8 @@ pub async fn request(
     let opened = tokio::time::timeout(RESPONSE_TIMEOUT, transport.open(to, LinkKind::Forward)).await;
     let Ok(Ok(link)) = opened else { return Err(NoResponse { may_have_arrived: false }) };
     let since = Instant::now();
-    match tokio::time::timeout(RESPONSE_TIMEOUT, exchange(link, request)).await {
+    let timeout = if matches!(request, PeerRequest::Announce(_)) { ANNOUNCE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    match tokio::time::timeout(timeout, exchange(link, request)).await {
         Ok(Ok(reply)) => Ok((reply, since.elapsed())),
         _ => Err(NoResponse { may_have_arrived: true }),
     }
@@ -152,13 +167,19 @@ pub async fn request_node_info(
 }
 
 /// Handles the request on a link.
-pub(super) async fn serve(peers: &Peers, mut link: Link) {
+pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
     let Ok(Ok(Some(frame))) = tokio::time::timeout(RESPONSE_TIMEOUT, link.recv()).await else { return };
     let reply = match postcard::from_bytes(&frame) {
         Ok(PeerRequest::NodeInfo) => PeerResponse::NodeInfo(peers.node_info()),
         Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(peers.transfer_as_leader(to).await),
         Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
         Ok(PeerRequest::Progress) => PeerResponse::Progress(peers.hub.progress().reports()),
+        Ok(PeerRequest::Announce(announcement)) => PeerResponse::Announce(peers.judge(from, announcement).await),
+        Ok(PeerRequest::Shutdown(run)) => {
+            tracing::info!(node = %from, "node is shutting down");
+            peers.statuses.mark_stopped(from, run);
+            PeerResponse::Shutdown
+        }
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {

@@ -5,6 +5,7 @@ use super::{
     request, send,
 };
 use crate::handle::Hub;
+use forge_event::NodeId;
 use forge_network::Link;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -13,11 +14,11 @@ use tokio::sync::mpsc;
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one link until it closes.
-pub async fn serve(peers: Peers, mut link: Link) {
+pub async fn serve(peers: Peers, from: NodeId, mut link: Link) {
     let Ok(Ok(Some(first))) = tokio::time::timeout(FIRST_FRAME_TIMEOUT, link.recv()).await else { return };
     match &*first {
         COMMANDS => commands(peers.hub, link).await,
-        REQUEST => request::serve(&peers, link).await,
+        REQUEST => request::serve(&peers, from, link).await,
         _ => {}
     }
 }

@@ -1,9 +1,9 @@
 //! Polls the other nodes once per second for their status and for the progress of running shards.
 
-use super::Peers;
 use super::request::{MemberStatus, NodeStatus, PeerRequest, PeerResponse, request, request_node_info};
+use super::{Peers, RunId};
 use crate::handle::Hub;
-use forge_event::NodeId;
+use forge_event::{NodeId, Term};
 use forge_projections::World;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -32,6 +32,10 @@ struct State {
     nodes: BTreeMap<NodeId, NodeStatus>,
     /// The leader's most recent view of the members, and when it was received.
     members: Option<(Instant, Vec<MemberStatus>)>,
+    /// Processes that have announced their shutdown, including this one.
+    stopped: BTreeMap<NodeId, RunId>,
+    /// Processes whose log this node has checked as the leader, and in which term.
+    verified: BTreeMap<NodeId, (RunId, Term)>,
 }
 
 impl PeerStatuses {
@@ -54,6 +58,27 @@ impl PeerStatuses {
     pub fn members(&self) -> Option<Vec<MemberStatus>> {
         let members = self.state().members.clone();
         members.filter(|(at, _)| at.elapsed() <= STATUS_AGE_MAX).map(|(_, members)| members)
+    }
+
+    /// Returns whether a node has announced its shutdown and not been started again.
+    pub fn is_stopped(&self, node: NodeId) -> bool {
+        self.state().stopped.contains_key(&node)
+    }
+
+    pub(super) fn mark_stopped(&self, node: NodeId, run: RunId) {
+        self.state().stopped.insert(node, run);
+    }
+
+    pub(super) fn mark_running(&self, node: NodeId, run: RunId) {
+        self.state().stopped.retain(|stopped, last| *stopped != node || *last == run);
+    }
+
+    pub(super) fn is_verified(&self, node: NodeId, run: RunId, term: Term) -> bool {
+        self.state().verified.get(&node) == Some(&(run, term))
+    }
+
+    pub(super) fn mark_verified(&self, node: NodeId, run: RunId, term: Term) {
+        self.state().verified.insert(node, (run, term));
     }
 
     fn update(&self, statuses: Vec<(NodeId, NodeStatus)>, nodes: &[NodeId]) {
@@ -140,7 +165,7 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
                 info!(leader = %name(leader), term = hub.term(), "new leader elected");
             }
             last_leader = leader;
-        } else if lost_at.is_none() && statuses.had_time_to_poll() {
+        } else if lost_at.is_none() && statuses.had_time_to_poll() && !statuses.is_stopped(hub.node()) {
             lost_at = Some(Instant::now());
             warn!(
                 last = %name(last_leader),

@@ -12,29 +12,27 @@ use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, Member
 use forge_api::requests::{self, InviteRequest, TransferRequest};
 use forge_api::{Code, Problem};
 use forge_event::*;
-use forge_log::Status;
+use forge_log::{Health, Status};
 use forge_projections::World;
 use forge_projections::cluster::Node;
 use forge_protocol::token::TokenKind;
 use futures::future::join_all;
 use serde_json::Value;
 
-/// A member that has not responded to heartbeats for this long is reported as lost.
-const HEARD_MS_MAX: u64 = 2000;
-/// A node that is more than this many Raft entries behind is lagging and not ready.
-pub const LAG_MAX: u64 = 1000;
-
 /// Returns the status of the cluster as seen by this node.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "Use `local` to get a response even if there is no leader")),
     responses((status = 200, body = Cluster)), security(("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    let hub = request.hub();
-    let (own, seen) = (
-        request.rest.peers.node_info(),
-        request.rest.peers.member_statuses().filter(|_| hub.working_leader().is_some()),
-    );
-    request.respond(|world| Ok(cluster(&request, world, &own, seen.as_deref()))).await
+    let peers = &request.rest.peers;
+    let view = request.view().await?;
+    let seen = match (request.hub().working_leader(), peers.member_statuses()) {
+        (None, _) => None,
+        (Some(_), None) => peers.current_member_statuses().await,
+        (Some(_), recent) => recent,
+    };
+    let own = peers.node_info();
+    view.respond(|world| Ok(cluster(&request, world, &own, seen.as_deref())))
 }
 
 fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[MemberStatus]>) -> Cluster {
@@ -47,9 +45,7 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
     let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || votes(*id));
     let members: Vec<Member> = listed.map(|(id, node)| view.member(id, node)).collect();
     let size = members.iter().filter(|m| m.voter).count() as u64 / 2 + 1;
-    let healthy =
-        members.iter().filter(|m| m.voter && matches!(m.state, MemberState::Healthy | MemberState::Lagging)).count()
-            as u64;
+    let healthy = members.iter().filter(|m| m.voter && m.state == MemberState::Healthy).count() as u64;
     Cluster {
         id: world.genesis.hex(),
         node: hub.node().to_string(),
@@ -95,18 +91,18 @@ impl View<'_> {
             _ => MemberRole::Learner,
         };
         let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
-        let state = match seen {
-            _ if here => MemberState::Healthy,
-            Some(seen) if seen.silent_ms > HEARD_MS_MAX => MemberState::Lost,
-            Some(seen) if seen.heard_ms.is_none() && self.leader != Some(id) => MemberState::Unknown,
-            Some(seen) if seen.lag.is_some_and(|lag| lag > LAG_MAX) => MemberState::Lagging,
-            Some(_) => MemberState::Healthy,
-            // Without a leader, fall back to whether this node can reach the member.
-            None if peer.is_some() => MemberState::Healthy,
-            None if self.rest.peers.statuses().had_time_to_poll() => MemberState::Lost,
-            None => MemberState::Unknown,
-        };
         let info = if here { Some(self.own) } else { peer.as_ref().map(|seen| &seen.info) };
+        let state = match seen {
+            _ if self.rest.peers.statuses().is_stopped(id) => MemberState::Lost,
+            Some(seen) => member_state(seen.health, info),
+            // Without a leader's view, fall back to whether this node can reach the member.
+            None => match info {
+                Some(info) if info.is_repairing => MemberState::Repairing,
+                Some(_) if self.leader.is_none() => MemberState::Leaderless,
+                None if self.rest.peers.statuses().had_time_to_poll() => MemberState::Lost,
+                _ => MemberState::Unknown,
+            },
+        };
         Member {
             id: id.to_string(),
             addr: node.addresses.rest.clone(),
@@ -123,6 +119,19 @@ impl View<'_> {
             peers: node.addresses.peers.clone(),
             archived_index: node.archived_upto.0,
         }
+    }
+}
+
+/// Combines what the leader sees of a member with what the member says about itself.
+fn member_state(health: Health, info: Option<&NodeInfo>) -> MemberState {
+    match health {
+        Health::Lost => MemberState::Lost,
+        _ if info.is_some_and(|info| info.is_repairing) => MemberState::Repairing,
+        _ if info.is_some_and(|info| info.is_storage_degraded) => MemberState::Stalled,
+        Health::Healthy => MemberState::Healthy,
+        Health::Lagging => MemberState::Lagging,
+        Health::Stalled => MemberState::Stalled,
+        Health::Unknown => MemberState::Unknown,
     }
 }
 
@@ -166,7 +175,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// # Errors
-/// 409 if fewer than a majority of the remaining voters are reachable.
+/// 409 if fewer than a majority of the remaining voters are healthy.
 async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError> {
     let hub = request.hub();
     let voters = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
@@ -181,8 +190,16 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
         let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
         return if in_reserve { Ok(()) } else { Err(rejected.into()) };
     }
+    let peers = &request.rest.peers;
+    let seen = peers.current_member_statuses().await.unwrap_or_default();
+    // The leader takes a moment to notice that a node is down, so ask each node as well.
     let asked = others.iter().map(async |other| {
-        *other == hub.node() || request_node_info(request.rest.peers.transport(), hub.clock(), *other).await.is_ok()
+        let info = match *other == hub.node() {
+            true => Some(peers.node_info()),
+            false => request_node_info(peers.transport(), hub.clock(), *other).await.ok().map(|status| status.info),
+        };
+        let health = seen.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
+        info.is_some_and(|info| member_state(health, Some(&info)) == MemberState::Healthy)
     });
     let healthy = join_all(asked).await.into_iter().filter(|answers| *answers).count();
     let needed = others.len() / 2 + 1;
@@ -190,7 +207,7 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
         return Ok(());
     }
     let left = others.len();
-    let detail = format!("without {node}, only {healthy} of {left} voters would be reachable; {needed} are required");
+    let detail = format!("without {node}, only {healthy} of {left} voters would be healthy; {needed} are required");
     Err(Problem::new(Code::QuorumAtRisk, detail).with_fix("restore or add another node first").into())
 }
 
@@ -224,6 +241,9 @@ fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
     match error {
         TransferError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
         TransferError::NotAVoter => Problem::new(Code::InvalidTransition, format!("transfer: {node} is not a voter")),
+        TransferError::NotReplicating => {
+            Problem::new(Code::InvalidTransition, format!("transfer: {node} is not replicating the log"))
+        }
         TransferError::Busy => Problem::new(Code::InvalidTransition, "a membership change is in progress; try again"),
         TransferError::Rejected { reason } => Problem::new(Code::InvalidTransition, reason),
         TransferError::Unknown => Problem::new(

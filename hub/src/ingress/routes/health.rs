@@ -1,6 +1,5 @@
 //! Health probes, metrics and version. None of them requires an API key, but a key unlocks additional metrics.
 
-use super::cluster::LAG_MAX;
 use crate::ingress::query;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
@@ -11,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use forge_api::Problem;
 use forge_api::cluster::{Health, Version};
+use forge_log::LAG_ENTRIES_MAX;
 use forge_projections::RULES_VERSION;
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let leader = hub.working_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),
-        ("caught_up", behind < LAG_MAX),
+        ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
         ("storage", !status.storage_degraded),
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];

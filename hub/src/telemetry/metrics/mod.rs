@@ -23,9 +23,13 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use readings::Readings;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+/// Counts the lines of output that this process has dropped. Static, because all nodes in a process share its stderr.
+pub static LOG_LINES_DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 const PUBLIC_TEXT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Bucket boundaries per decade for unlabelled histograms.
@@ -88,6 +92,8 @@ pub struct Metrics {
     pub kv_blobs: Gauge,
     pub kv_segments: Gauge,
     pub sse_clients: Gauge,
+    /// In seconds since the Unix epoch.
+    pub certificate_expiry: Gauge,
     pub commit: Durations,
     pub fsync: Durations,
     pub shard: Durations,
@@ -123,6 +129,7 @@ impl Default for Metrics {
             kv_blobs: Gauge::default(),
             kv_segments: Gauge::default(),
             sse_clients: Gauge::default(),
+            certificate_expiry: Gauge::default(),
             commit: Durations::new(buckets(&FINE, -4, 1)),
             fsync: Durations::new(buckets(&FINE, -4, 1)),
             shard: Durations::new(buckets(&FINE, -4, 4)),
@@ -173,6 +180,7 @@ impl Metrics {
             ("batches", "Number of event batches applied by this node", &self.batches),
             ("events", "Number of events applied by this node", &self.events),
             ("log_fsyncs", "Number of fsyncs of the Raft log", &self.fsyncs),
+            ("log_lines_dropped", "Number of log lines dropped because stderr was not read", &*LOG_LINES_DROPPED),
             ("auth_failures", "Number of requests without a valid API key", &self.auth_failed),
             ("blobs_verified", "Number of blobs scrubbed and found intact", &self.blobs_verified),
             ("blobs_damaged", "Number of blobs found corrupt and quarantined", &self.blobs_damaged),
@@ -185,6 +193,11 @@ impl Metrics {
             ("kv_blobs", "Number of verified blobs in this node's local database", &self.kv_blobs),
             ("kv_segments", "Number of archive segments in this node's search index", &self.kv_segments),
             ("sse_clients", "Number of open event streams", &self.sse_clients),
+            (
+                "certificate_expiry_timestamp_seconds",
+                "Time at which the REST certificate or its CA expires, or 0 without TLS",
+                &self.certificate_expiry,
+            ),
         ];
         for (name, help, gauge) in gauges {
             own.register(name, help, gauge.clone());

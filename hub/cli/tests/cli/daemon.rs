@@ -1,0 +1,158 @@
+//! Black-box tests of `forge hub run` as a daemon: its output, signals, certificates and addresses, and copies of its
+//! data directory. Part of `cli.rs`.
+
+use super::{Home, Running, WAIT};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+const ANY_PORT: [&str; 2] = ["--listen", "127.0.0.1:0"];
+
+#[track_caller]
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn signal(process: &Running, name: &str) {
+    assert!(Command::new("kill").args([name, &process.child.id().to_string()]).status().expect("kill runs").success());
+}
+
+impl Home {
+    fn init(&self, node: &str, flags: &[&str]) {
+        self.run(&[&["hub", "init", "--data", &self.path(node)], flags].concat()).with(0);
+    }
+
+    /// Starts a node that appends to its own log file, and returns it with its URL.
+    fn node(&self, node: &str, flags: &[&str]) -> (Running, String) {
+        let log = File::options().create(true).append(true).open(self.path(&format!("{node}.log"))).expect("open");
+        let data = self.path(node);
+        let mut running =
+            self.start_with_log(&[&["hub", "run", "-o", "json", "--data", &data], flags].concat(), log.into());
+        let url = running.line()["url"].as_str().expect("a URL").to_owned();
+        // On a busy machine, the first connection can take longer than the client waits.
+        until("the node responds", || self.admin(&url, &["cluster", "status", "--local"]).is_some());
+        (running, url)
+    }
+
+    fn log(&self, node: &str) -> String {
+        fs::read_to_string(self.path(&format!("{node}.log"))).expect("read the log")
+    }
+
+    /// Runs a command as the administrator of the cluster that `n1` founded. Returns `None` if it fails.
+    fn admin(&self, url: &str, arguments: &[&str]) -> Option<Value> {
+        let (key, ca) = (fs::read_to_string(self.path("n1/admin.key")).expect("read the key"), self.path("n1/ca.pem"));
+        let output = self.run(&[arguments, &["-o", "json", "--url", url, "--key", key.trim(), "--ca", &ca]].concat());
+        serde_json::from_str(&output.stdout).ok().filter(|_| output.code == 0)
+    }
+
+    fn join(&self, url: &str, node: &str) -> Running {
+        let invite = self.admin(url, &["cluster", "add"]).expect("create a join token");
+        self.init(node, &[&ANY_PORT[..], &["--join", invite["token"].as_str().expect("a token")]].concat());
+        self.node(node, &[]).0
+    }
+
+    fn copy(&self, from: &str, to: &str) {
+        assert!(Command::new("cp").args(["-a", &self.path(from), &self.path(to)]).status().expect("cp runs").success());
+    }
+}
+
+#[test]
+fn node_serves_and_stops_while_nobody_reads_its_output() {
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (node, url) = home.node("n1", &[]);
+    assert_eq!(node.stop_with("-TERM"), Some(0));
+    let (mut full, _unread) = UnixStream::pair().expect("create a socket pair");
+    full.set_nonblocking(true).expect("configure the socket");
+    while full.write(&[b'\n'; 512]).is_ok() {}
+    full.set_nonblocking(false).expect("configure the socket");
+    let mut command = home.command(&["hub", "run", "-o", "json", "--data", &home.path("n1")]);
+    let closed = std::io::pipe().expect("create a pipe").1;
+    command.stdout(closed).stderr(Stdio::from(std::os::fd::OwnedFd::from(full)));
+    let child = command.spawn().expect("the process starts");
+    let unused = std::os::fd::OwnedFd::from(std::io::pipe().expect("create a pipe").0);
+    let node = Running { child, stdout: std::io::BufReader::new(unused.into()) };
+    until("a write succeeds", || home.admin(&url, &["project", "create", "x"]).is_some());
+    assert_eq!(node.stop_with("-TERM"), Some(0));
+}
+
+#[test]
+fn sighup_reloads_certificates_and_keeps_them_if_the_new_ones_are_unusable() {
+    let home = Home::new();
+    let wildcard = home.run(&["hub", "init", "--data", &home.path("n1"), "--listen", "0.0.0.0:0"]);
+    wildcard.with(2).and_error("--advertise HOST");
+    home.init("other", &ANY_PORT);
+    home.init("n1", &ANY_PORT);
+    let (node, url) = home.node("n1", &[]);
+    home.copy("other/ca.key", "n1/ca.key");
+    signal(&node, "-HUP");
+    until("the reload fails", || home.log("n1").contains("does not match any certificate"));
+    home.admin(&url, &["cluster"]).expect("the old certificate is still served");
+    home.run(&["hub", "run", "--data", &home.path("n1")]).with(1).and_error("does not match any certificate");
+    home.copy("other/ca.pem", "n1/ca.pem");
+    signal(&node, "-HUP");
+    until("the reload succeeds", || home.log("n1").contains("reloaded certificates"));
+    home.admin(&url, &["cluster"]).expect("the new CA is trusted");
+    let _second = home.join(&url, "n2");
+    assert_eq!(fs::read(home.path("n2/ca.pem")).ok(), fs::read(home.path("other/ca.pem")).ok());
+}
+
+#[test]
+fn cluster_stops_quietly_moves_and_refuses_a_clone() {
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (first, url) = home.node("n1", &[]);
+    let nodes = [first, home.join(&url, "n2"), home.join(&url, "n3")];
+    let status = |url: &str| home.admin(url, &["cluster", "status", "--local"]).unwrap_or_default();
+    until("three voters", || status(&url)["quorum"]["healthy"] == 3);
+    let names = ["n1", "n2", "n3"];
+    let before = names.map(|name| home.log(name).len());
+    for node in &nodes {
+        signal(node, "-TERM");
+    }
+    for (mut node, (name, before)) in nodes.into_iter().zip(names.into_iter().zip(before)) {
+        assert!(node.child.wait().expect("the process exits").success());
+        let log = &home.log(name)[before..];
+        assert!(log.contains("stopped") && !log.contains("WARN") && !log.contains("ERROR"), "{name}: {log}");
+    }
+    home.copy("n3", "clone");
+    let free = || forge_hub::node::free_port::free_port([127, 0, 0, 1].into()).expect("a free port");
+    let peers = names.map(|_| format!("127.0.0.1:{}", free()));
+    let all = peers.join(",");
+    let flags = |at: usize| [&ANY_PORT[..], &["--listen-peers", &peers[at], "--peer", &all]].concat();
+    let moved = [0, 1, 2].map(|at| home.node(names[at], &flags(at)));
+    let recorded = || [0, 1, 2].map(|at| status(&moved[0].1)["members"][at]["peers"].as_str().map(String::from));
+    until("the new addresses are recorded", || recorded() == peers.clone().map(Some));
+    let clone = home.run(&["hub", "run", "--data", &home.path("clone"), "--listen", "127.0.0.1:0", "--peer", &all]);
+    clone.with(7).and_error("n3 is already running at");
+    assert_eq!(recorded(), peers.clone().map(Some));
+}
+
+#[test]
+fn standby_refuses_to_follow_a_leader_that_was_rolled_back() {
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (first, url) = home.node("n1", &[]);
+    let second = home.join(&url, "n2");
+    let status = || home.admin(&url, &["cluster"]).unwrap_or_default();
+    until("the second node replicates", || status()["members"][1]["role"] == "follower");
+    first.stop_with("-KILL");
+    home.copy("n1", "earlier");
+    let (first, _) = home.node("n1", &[]);
+    for name in ["a", "b", "c"] {
+        home.admin(&url, &["project", "create", name]).expect("create a project");
+    }
+    let standby = format!("https://{}", status()["members"][1]["addr"].as_str().expect("an address"));
+    home.admin(&standby, &["project", "list"]).expect("the standby has applied the writes");
+    first.stop_with("-KILL");
+    let (_first, mut second) = (home.node("earlier", &[]), second);
+    until("the standby exits", || second.child.try_wait().expect("poll the process").is_some());
+    assert!(home.log("n2").contains("that the leader n1 does not have"), "{}", home.log("n2"));
+}

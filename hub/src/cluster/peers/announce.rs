@@ -1,0 +1,174 @@
+//! Every node regularly announces itself to the others: which process it is, its addresses and the end of its log.
+//!
+//! The leader records changed addresses. Announcing also tells a process that it must not run, because it is a clone
+//! of a running node or has events that the cluster has lost.
+
+use super::{PeerRequest, PeerResponse, Peers, request, request_node_info};
+use crate::handle::Hub;
+use forge_event::{Addresses, EventIndex, Head, NodeId, NodeMoved};
+use forge_projections::Command;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+/// Time between announcements once a leader has accepted one, and until then.
+const INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Timeout for reaching the process that the cluster knows as the announced node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for telling a peer about a shutdown.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Identifies a process. A node draws a new one whenever it starts.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RunId(pub(super) [u8; 16]);
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Announcement {
+    run: RunId,
+    addresses: Addresses,
+    /// The end of the events that the node has applied.
+    head: Head,
+}
+
+/// The response to an [`Announcement`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Verdict {
+    /// The leader has checked the node's log and recorded its addresses.
+    Accepted,
+    /// The peer has no objection, but is not the leader or could not finish.
+    Undecided,
+    Refused(Refusal),
+}
+
+/// Why a process must not run as its node.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, thiserror::Error)]
+pub enum Refusal {
+    #[error("{node} is already running at {address}, so this data directory is a clone of it")]
+    Cloned { node: NodeId, address: String },
+    #[error(
+        "{node} has events up to {last} that the leader {leader} does not have: the other nodes were rolled back, or \
+         this data directory belongs to another copy of the cluster"
+    )]
+    Diverged { node: NodeId, leader: NodeId, last: EventIndex },
+}
+
+impl Refusal {
+    /// Returns a stable name for scripts.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Refusal::Cloned { .. } => "node-cloned",
+            Refusal::Diverged { .. } => "node-diverged",
+        }
+    }
+
+    /// Returns what the operator can do about it.
+    pub fn fixes(&self) -> Vec<String> {
+        match self {
+            Refusal::Cloned { node, .. } => vec![
+                "to add a node, delete this copy and use a token from `forge cluster add`".into(),
+                format!("to move {node}, stop the other process first"),
+            ],
+            Refusal::Diverged { node, .. } => vec![
+                "to keep this node's events, stop the other nodes and see `forge hub recover --help`".into(),
+                format!("to keep the cluster's events, run `forge cluster replace {node}`"),
+            ],
+        }
+    }
+}
+
+impl Peers {
+    /// Announces this node to the members and to `seeds`, until one of them refuses it.
+    pub async fn announce(&self, addresses: Addresses, seeds: Vec<NodeId>) -> Refusal {
+        let own = self.hub.node();
+        loop {
+            let (head, mut nodes) = self.hub.read(|w| {
+                let unknown = seeds.iter().copied().filter(|seed| w.cluster.node(*seed).is_none());
+                (w.head, w.cluster.members().map(|(id, _)| id).chain(unknown).collect::<BTreeSet<_>>())
+            });
+            nodes.remove(&own);
+            let announcement = Announcement { run: self.run, addresses: addresses.clone(), head };
+            let mut is_accepted = self.hub.is_leader() && record_addresses(&self.hub, own, &addresses).await;
+            let ask = |node| request(&self.transport, node, PeerRequest::Announce(announcement.clone()));
+            let mut responses: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
+            while let Some(response) = responses.next().await {
+                match response {
+                    Ok((PeerResponse::Announce(Verdict::Refused(refusal)), _)) => return refusal,
+                    Ok((PeerResponse::Announce(Verdict::Accepted), _)) => is_accepted = true,
+                    _ => {}
+                }
+            }
+            sleep(if is_accepted { INTERVAL } else { RETRY_DELAY }).await;
+        }
+    }
+
+    /// Tells the other nodes that this one is shutting down, so that they neither rely on it nor report it as a fault.
+    pub async fn announce_shutdown(&self) {
+        let own = self.hub.node();
+        self.statuses.mark_stopped(own, self.run);
+        let nodes: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+        let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node));
+        let tell = |node| timeout(FAREWELL_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
+        join_all(running.map(tell)).await;
+    }
+
+    /// Checks another node's announcement.
+    pub(super) async fn judge(&self, node: NodeId, Announcement { run, addresses, head }: Announcement) -> Verdict {
+        let hub = &self.hub;
+        self.statuses.mark_running(node, run);
+        // The announcing process runs before and after the probe, so a different one cannot be its predecessor.
+        let probed = timeout(PROBE_TIMEOUT, request_node_info(&self.transport, hub.clock(), node)).await;
+        if matches!(probed, Ok(Ok(reached)) if reached.info.run != run) {
+            let address = hub.read(|w| w.cluster.node(node).map(|n| n.addresses.rest.clone())).unwrap_or_default();
+            warn!(%node, address, clone = addresses.rest, "refused a clone of a running node");
+            return Verdict::Refused(Refusal::Cloned { node, address });
+        }
+        if !hub.is_leader() {
+            return Verdict::Undecided;
+        }
+        // Reading the log is not free, and Raft keeps a matching log matching while both processes run.
+        if !self.statuses.is_verified(node, run, hub.term()) {
+            let term = hub.term();
+            match has_batch(hub, head).await {
+                Some(true) => self.statuses.mark_verified(node, run, term),
+                Some(false) => {
+                    let last = EventIndex(head.events);
+                    warn!(%node, last = last.0, "refused a node that has events which are not in this log");
+                    return Verdict::Refused(Refusal::Diverged { node, leader: hub.node(), last });
+                }
+                None => return Verdict::Undecided,
+            }
+        }
+        if record_addresses(hub, node, &addresses).await { Verdict::Accepted } else { Verdict::Undecided }
+    }
+}
+
+/// Returns whether the committed log passes through `head`, or `None` without a quorum. History that is no longer
+/// available gets the benefit of the doubt.
+async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
+    hub.barrier().await.ok()?;
+    let own = hub.read(|w| w.head);
+    if head.events == 0 || head.events >= own.events {
+        return Some(head.events == 0 || head == own);
+    }
+    let read = hub.log().read(EventIndex(head.events)).next().await;
+    Some(read.and_then(Result::ok).is_none_or(|read| read.head == head))
+}
+
+/// On the leader, records a node's addresses if they have changed. Returns whether the state now has them.
+async fn record_addresses(hub: &Hub, node: NodeId, addresses: &Addresses) -> bool {
+    if hub.read(|w| w.cluster.node(node).is_some_and(|known| known.addresses == *addresses)) {
+        return true;
+    }
+    let fact = NodeMoved { node, addresses: addresses.clone() };
+    let is_recorded = hub.command(Command::Fact(fact.into())).await.is_ok();
+    if is_recorded {
+        info!(%node, address = addresses.rest, "node has moved");
+    }
+    is_recorded
+}
