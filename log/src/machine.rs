@@ -64,4 +64,7 @@ pub trait Machine: Send + Sync + 'static {
     /// # Errors
     /// If the dump cannot be read, decoded or stored. The node then halts.
     fn import_projection(&self, dump: &mut dyn Read) -> io::Result<()>;
+
+    /// Releases the projection's files. The log calls this when it shuts down.
+    fn close(&self) {}
 }

@@ -15,6 +15,7 @@ use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, EventIndex, LeaseId, NodeId, Runs};
 use forge_hub::dispatcher::{self, Dispatcher, RestAccess, SessionEvent, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
+use forge_hub::handle::retired::RetiredJobs;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
 use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
 use forge_hub::{Hub, Metrics};
@@ -62,6 +63,8 @@ pub(crate) struct KnownAgent {
 struct NodeSlot {
     storage: Storage,
     blob_folder: BlobFolder,
+    /// Survives crashes, like `storage`.
+    retired: RetiredJobs,
     identity: Arc<Identity>,
     skew: Skew,
     start_count: u64,
@@ -99,6 +102,7 @@ impl Cluster {
                 NodeSlot {
                     storage,
                     blob_folder: BlobFolder::default(),
+                    retired: RetiredJobs::default(),
                     identity,
                     skew,
                     start_count: 0,
@@ -187,7 +191,12 @@ impl Cluster {
             (slot.storage.clone(), slot.storage.power_on(), slot.identity.clone(), slot.start_count, clock)
         };
         shared.trace.note(Kind::Fault, node, start_number, b"start");
-        let committed = Arc::new(CommittedWorld::default());
+        let committed = {
+            let mut nodes = lock(&shared.nodes);
+            let slot = nodes.get_mut(&node).expect("the node exists");
+            slot.retired = slot.retired.after_crash().expect("a database in memory is readable");
+            Arc::new(CommittedWorld::new(slot.retired.clone()))
+        };
         let (alive, up) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false)));
         let machine = Arc::new(ObservedMachine {
             inner: committed.clone(),

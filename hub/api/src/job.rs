@@ -371,6 +371,10 @@ pub struct JobSummary {
     /// Waiting jobs, keyed by reason.
     #[schema(value_type = BTreeMap<String, WaitingCounts>)]
     pub waiting: BTreeMap<Reason, WaitingCounts>,
+    /// Present if a search by name, label, key or text had too many jobs to read. The figures then include every
+    /// matching job that was created after this time, but not all earlier ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_after: Option<String>,
     pub as_of_index: u64,
 }
 

@@ -45,6 +45,7 @@ pub mod readable;
 pub mod report;
 pub mod requests;
 pub mod resources;
+pub mod retention;
 pub mod running;
 mod schema;
 pub mod shard;

@@ -74,7 +74,7 @@ pub async fn report_crashes(hub: &Hub, crashes: &super::CheckCrashes) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             crashes.clear(check);
-        } else if hub.read(|world| world.jobs.get(job).is_some_and(|job| job.ended.is_some())) {
+        } else if hub.read(|world| world.jobs.has_ended(job)) {
             crashes.clear(check);
         }
     }

@@ -33,8 +33,8 @@ pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseI
 
 fn end_reason(world: &World, lease: LeaseId) -> EndReason {
     match world.jobs.get(lease.job) {
+        _ if world.jobs.has_ended(lease.job) => EndReason::JobEnded,
         None => EndReason::NeverHeld,
-        Some(job) if job.ended.is_some() => EndReason::JobEnded,
         Some(_) => EndReason::LeaseEnded,
     }
 }

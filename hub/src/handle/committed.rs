@@ -1,10 +1,12 @@
 //! The committed state: written by the log, read by everything else.
 
+use super::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
-use forge_event::{Credits, Event, EventIndex, Head, RulesVersion};
-use forge_log::{CommittedBatch, FrozenState, Machine, SnapshotReader};
+use forge_event::{Credits, Event, EventIndex, Head, JobId, RulesVersion};
+use forge_log::{CommittedBatch, FrozenState, Log, Machine, SnapshotReader};
 use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RULES_VERSION, RecordedBatch, World};
+use futures::StreamExt;
 use std::cell::Cell;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -60,6 +62,7 @@ impl Voided {
 #[derive(Debug)]
 pub struct CommittedWorld {
     world: RwLock<World>,
+    retired: RetiredJobs,
     applied: watch::Sender<EventIndex>,
     batches: broadcast::Sender<Arc<CommittedBatch>>,
     /// Running total since the last `take_voided`. The amounts are only known while events are being applied.
@@ -67,21 +70,81 @@ pub struct CommittedWorld {
 }
 
 impl Default for CommittedWorld {
+    /// Returns an empty state that keeps its retired jobs in memory.
     fn default() -> Self {
+        CommittedWorld::new(RetiredJobs::default())
+    }
+}
+
+impl CommittedWorld {
+    /// Returns an empty state. Once a log has been started on it, call [`CommittedWorld::rebuild_retired`].
+    pub fn new(retired: RetiredJobs) -> CommittedWorld {
         CommittedWorld {
             world: RwLock::default(),
+            retired,
             applied: watch::Sender::new(EventIndex(0)),
             batches: broadcast::Sender::new(SUBSCRIBER_BATCHES_MAX),
             voided: Mutex::default(),
         }
     }
-}
 
-impl CommittedWorld {
     /// Wraps a fixed state.
     pub(crate) fn of(world: World) -> CommittedWorld {
         let applied = watch::Sender::new(EventIndex(world.head.events));
         CommittedWorld { world: RwLock::new(world), applied, ..CommittedWorld::default() }
+    }
+
+    pub fn retired(&self) -> &RetiredJobs {
+        &self.retired
+    }
+
+    /// Replays `log` from its beginning if the projection of retired jobs is behind the state, which happens if its
+    /// file was missing, corrupt or an old copy. The log may keep running meanwhile.
+    ///
+    /// # Errors
+    /// If the log is incomplete, or the projection cannot be written.
+    pub async fn rebuild_retired(&self, log: &dyn Log) -> io::Result<()> {
+        let is_behind = || self.read(|world| self.retired.event_count() < world.head.events);
+        if !is_behind() {
+            return Ok(());
+        }
+        tracing::warn!(file = retired::FILE, "retired jobs are missing; rebuilding them from the log");
+        let mut world = World::default();
+        while is_behind() {
+            let mut batches = log.read(EventIndex(world.head.events + 1));
+            while let Some(read) = batches.next().await {
+                let read = match read {
+                    Ok(read) => read,
+                    // A snapshot from the leader has just brought them.
+                    Err(_) if !is_behind() => return Ok(()),
+                    Err(error) => {
+                        let text = format!("{} is missing or outdated, and cannot be rebuilt: {error}", retired::FILE);
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                    }
+                };
+                let recorded =
+                    RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans) };
+                world.fold(recorded, &Registry).map_err(|error| io::Error::other(error.to_string()))?;
+                self.retired.record(read.batch.expected, &world)?;
+                self.retired.relieve()?;
+                tokio::task::yield_now().await;
+            }
+        }
+        tracing::info!(events = world.head.events, "rebuilt retired jobs");
+        self.retired.sync(world.head)
+    }
+
+    /// Like [`CommittedWorld::read`], but `query` finds the jobs `ids` in the state even if they have retired.
+    ///
+    /// # Errors
+    /// If a retired job cannot be read from disk.
+    pub fn read_jobs<R>(&self, ids: &[JobId], query: impl FnOnce(&World) -> R) -> io::Result<R> {
+        let answered = self.read(|world| match ids.iter().any(|id| world.jobs.may_be_retired(*id)) {
+            true => Err((Box::new(world.clone()), query)),
+            false => Ok(query(world)),
+        });
+        // The disk is read outside the lock, or it would hold up the fold.
+        answered.or_else(|(mut world, query)| self.retired.reinstate(&mut world, ids).map(|()| query(&world)))
     }
 
     /// Runs a query under the read lock. Keep it short.
@@ -165,9 +228,11 @@ impl Machine for CommittedWorld {
                         }
                     })
                     .map_err(|error| error.to_string())?;
+                self.retired.record(batch.batch.expected, &world).map_err(|error| error.to_string())?;
             }
             EventIndex(world.head.events)
         };
+        self.retired.relieve().map_err(|error| error.to_string())?;
         for batch in batches {
             // Fails only if there are no subscribers.
             let _ = self.batches.send(batch.clone());
@@ -177,20 +242,25 @@ impl Machine for CommittedWorld {
     }
 
     fn freeze(&self) -> FrozenState {
-        let world = self.read(World::clone);
-        Box::new(move |out| encode(&world, out))
+        let (world, retired) = (self.read(World::clone), self.retired.clone());
+        Box::new(move |out| retired.sync(world.head).and_then(|()| encode(&world, out)))
     }
 
-    fn export_projection(&self, _out: &mut dyn Write) -> io::Result<()> {
-        Ok(())
+    fn export_projection(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.retired.export(self.head(), out)
     }
 
-    fn import_projection(&self, _dump: &mut dyn Read) -> io::Result<()> {
-        Ok(())
+    fn import_projection(&self, dump: &mut dyn Read) -> io::Result<()> {
+        self.retired.import(dump)
+    }
+
+    fn close(&self) {
+        self.retired.close();
     }
 
     fn restore(&self, state: &mut dyn Read) -> io::Result<()> {
         let world = decode(state)?;
+        self.retired.adopt(&world)?;
         let last = EventIndex(world.head.events);
         *self.world.write().unwrap_or_else(PoisonError::into_inner) = world;
         self.applied.send_replace(last);
@@ -201,7 +271,7 @@ impl Machine for CommittedWorld {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_event::{JobId, ProviderId};
+    use forge_event::ProviderId;
 
     #[test]
     fn voiding_refunds_the_project_and_reduces_earnings() {

@@ -4,18 +4,20 @@ pub mod committed;
 mod leader_health;
 mod progress;
 mod queues;
+pub mod retired;
 
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
 
 use crate::clock::Clock;
 use committed::{CommittedWorld, Voided};
-use forge_event::{Digest, EventIndex, NodeId, Term};
+use forge_event::{Digest, EventIndex, JobId, NodeId, Term};
 use forge_log::{CommittedBatch, Log, NotReady};
 use forge_projections::{Adapters, Command, CommandError, Committed, World};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use leader_health::LeaderHealth;
 use progress::ProgressTable;
+use retired::RetiredJobs;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,6 +148,18 @@ impl Hub {
     /// Runs a query on this node's committed state. Keep it short: it blocks new events from being applied.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         self.0.committed.read(query)
+    }
+
+    /// Like [`Hub::read`], but `query` finds the jobs `ids` in the state even if they have retired.
+    ///
+    /// # Errors
+    /// If a retired job cannot be read from disk.
+    pub fn read_jobs<R>(&self, ids: &[JobId], query: impl FnOnce(&World) -> R) -> std::io::Result<R> {
+        self.0.committed.read_jobs(ids, query)
+    }
+
+    pub fn retired(&self) -> &RetiredJobs {
+        self.0.committed.retired()
     }
 
     pub(crate) fn take_voided(&self) -> Voided {

@@ -10,8 +10,8 @@ use forge_api::job::Job;
 use forge_api::running::RunningShards;
 use forge_api::{Code, Problem, text};
 use forge_event::{EventIndex, JobId, ProjectId, Timestamp};
-use forge_projections::World;
 use forge_projections::jobs::Job as JobRecord;
+use forge_projections::{RetiredJob, World};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -26,6 +26,8 @@ pub struct View {
     /// A pinned state. If `None`, every read sees the current state.
     copy: Option<Arc<World>>,
     past: Option<Past>,
+    /// A job that [`View::find`] sees even if it has retired.
+    job: Option<JobId>,
 }
 
 /// Context for a point-in-time response.
@@ -39,7 +41,7 @@ struct Past {
 impl View {
     /// Returns a view of this node's current state.
     pub fn present(hub: &Hub) -> View {
-        View { hub: hub.clone(), age_ms: None, copy: None, past: None }
+        View { hub: hub.clone(), age_ms: None, copy: None, past: None, job: None }
     }
 
     /// Like [`View::present`], but also reports how stale the state may be.
@@ -53,6 +55,33 @@ impl View {
     pub fn fixed(mut self) -> View {
         self.copy.get_or_insert_with(|| Arc::new(self.hub.read(World::clone)));
         self
+    }
+
+    /// Makes a job visible even if it has retired. This is how every handler looks up a job.
+    ///
+    /// Call it after [`View::fixed`], if at all. Without that, only [`View::find`] and [`View::respond`] see the job.
+    ///
+    /// # Errors
+    /// 500 if the job cannot be read from disk.
+    pub fn with_job(mut self, id: &str) -> Result<View, Problem> {
+        self.job = id.parse().ok();
+        if let (Some(id), Some(copy)) = (self.job, &mut self.copy)
+            && copy.jobs.may_be_retired(id)
+        {
+            self.hub.retired().reinstate(Arc::make_mut(copy), &[id]).map_err(retired_problem)?;
+        }
+        Ok(self)
+    }
+
+    /// Returns a job's record if it has retired from this view's state.
+    ///
+    /// # Errors
+    /// 500 if it cannot be read from disk.
+    pub fn retired_job(&self, id: JobId) -> Result<Option<RetiredJob>, Problem> {
+        match self.read(|world| world.jobs.may_be_retired(id)) {
+            true => self.hub.retired().get(id).map_err(retired_problem),
+            false => Ok(None),
+        }
     }
 
     /// Switches to the past state selected by the request's `at` parameter, if it has one.
@@ -92,9 +121,10 @@ impl View {
     /// # Errors
     /// Any error from `query`.
     pub fn find<T>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<T, Problem> {
-        let found = self.read(&query);
+        let now = || self.hub.read_jobs(self.job.as_slice(), &query).map_err(retired_problem)?;
+        let found = self.copy.as_deref().map_or_else(now, &query);
         match found {
-            Err(problem) if self.is_past() && problem.code == Code::NotFound && self.hub.read(&query).is_ok() => {
+            Err(problem) if self.is_past() && problem.code == Code::NotFound && now().is_ok() => {
                 let detail = format!("{} as of event {}; it was created later", problem.detail, self.index());
                 Err(Problem::new(Code::NotYetCreated, detail))
             }
@@ -182,6 +212,12 @@ pub fn moment(text: &str) -> Result<Moment, &'static str> {
             .map(Moment::Time)
             .map_err(|_| "expected an event index, a date, or a timestamp such as 2026-11-23T10:14:03Z"),
     }
+}
+
+/// Logs a failure to read retired jobs, and returns the problem that the client sees.
+pub fn retired_problem(error: std::io::Error) -> Problem {
+    tracing::error!(%error, "failed to read retired jobs");
+    Problem::new(Code::Internal, Code::Internal.example())
 }
 
 fn past_problem(error: PastError) -> Problem {

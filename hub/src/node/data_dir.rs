@@ -162,6 +162,7 @@ impl RecoveryAdvice {
                 return Some(RecoveryAdvice::after_storage_failure(node, dir, None));
             }
             NodeError::DataDir(DataDirError::File { source, .. }) | NodeError::Blobs(source) => source,
+            NodeError::Retired(source) => source,
             NodeError::Log { source: OpenError::Store(source) | OpenError::Archive(source), .. } => source,
             _ => return None,
         };

@@ -28,6 +28,7 @@ use crate::cluster::{removal, voters};
 use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
+use crate::handle::retired::RetiredJobs;
 use crate::ingress::{self, RestLimits, RestTls, Services};
 use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
@@ -70,6 +71,8 @@ pub enum NodeError {
     DataDir(#[from] DataDirError),
     #[error("failed to open the log in {dir}")]
     Log { dir: PathBuf, source: OpenError },
+    #[error("failed to open the database of retired jobs")]
+    Retired(#[source] io::Error),
     #[error("failed to start the log thread")]
     Thread(#[source] io::Error),
     #[error("failed to listen for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { " (another process is using this port; stop it or choose another port with --listen)" } else { "" })]
@@ -345,7 +348,7 @@ async fn open(
     metrics: Arc<Metrics>,
     stop: CancellationToken,
 ) -> Result<(Arc<QuicTransport>, core::Core), NodeError> {
-    let committed = Arc::new(CommittedWorld::default());
+    let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(&dir).map_err(NodeError::Retired)?));
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
@@ -365,6 +368,10 @@ async fn open(
     let (log, inbox) = opened.map_err(|source| NodeError::Log { dir: dir.clone(), source })?;
     let log: Arc<dyn Log> = log;
     directory.set_log(&log);
+    if let Err(error) = committed.rebuild_retired(&*log).await {
+        log.shutdown().await;
+        return Err(NodeError::Retired(error));
+    }
     resources.log_dir = Some(dir.join(LOG_DIR));
     resources.blobs = Some(BlobDir::open(dir.join(blobs::DIR)).map_err(NodeError::Blobs)?);
     resources.check_crashes = CheckCrashes::open(dir.join(CHECKS_DIR)).map_err(NodeError::Checks)?;

@@ -9,6 +9,7 @@ use super::init::NoPeers;
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
 use crate::handle::committed::CommittedWorld;
+use crate::handle::retired::RetiredJobs;
 use crate::handle::{ReplyTo, Request};
 use crate::sequencer::{self, Sequencer};
 use crate::storage::blobs::{self, BlobDir};
@@ -181,11 +182,12 @@ pub fn is_unfinished(dir: &Path) -> bool {
 
 /// Opens the log offline and waits until all committed entries have been applied.
 async fn open(node: NodeId, dir: &Path) -> Result<(Arc<dyn Log>, Arc<CommittedWorld>), RecoverError> {
-    let committed = Arc::new(CommittedWorld::default());
+    let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(dir).map_err(OpenError::Store)?));
     let (_links, inbox) = mpsc::channel(1);
     let options = Options::production(node, dir.join(LOG_DIR));
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
     let log: Arc<dyn Log> = log;
+    committed.rebuild_retired(&*log).await.map_err(OpenError::Store)?;
     let read = async {
         // Raft publishes its membership shortly after starting.
         while log.status().members.is_empty() {

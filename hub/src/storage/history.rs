@@ -225,9 +225,22 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
             started = Instant::now();
         }
     }
-    let kv = kv.clone();
-    let entries = tokio::task::spawn_blocking(move || kv.index(&segment, keys.iter().map(IndexKey::to_string)));
+    let (hub, kv) = (hub.clone(), kv.clone());
+    let entries = tokio::task::spawn_blocking(move || {
+        add_projects_of_retired_jobs(&hub, &mut keys)?;
+        kv.index(&segment, keys.iter().map(IndexKey::to_string))
+    });
     entries.await.map_err(io::Error::other)?
+}
+
+/// Adds the projects that the state could not name, because their jobs have retired.
+fn add_projects_of_retired_jobs(hub: &Hub, keys: &mut BTreeSet<IndexKey>) -> io::Result<()> {
+    let jobs = keys.iter().filter_map(|key| if let IndexKey::Job(job) = key { Some(*job) } else { None });
+    let jobs: Vec<JobId> = hub.read(|world| jobs.filter(|job| world.jobs.may_be_retired(*job)).collect());
+    for job in jobs {
+        keys.extend(hub.retired().get(job)?.map(|record| IndexKey::Project(record.job.project())));
+    }
+    Ok(())
 }
 
 fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::World, keys: &mut BTreeSet<IndexKey>) {

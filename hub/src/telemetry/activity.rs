@@ -104,11 +104,17 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
         let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
         // Batches from earlier terms were logged by the leader at the time.
         let leads = hub.is_leader() && batch.term == hub.term();
-        let (counted, ended): (Vec<(ProjectId, Counts)>, _) = hub.read(|world| {
+        let read = |world: &forge_projections::World| {
             metrics.events_applied.count(&batch, world);
             let project = |job: &JobId| world.jobs.get(*job).map(|job| job.project());
             let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
-            (counted.collect(), log_lines::finished_jobs(&batch, world))
+            (counted.collect::<Vec<_>>(), log_lines::finished_jobs(&batch, world))
+        };
+        // A job may retire before this task sees the batch in which it ended.
+        let jobs: Vec<JobId> = batch.batch.events().filter_map(|(_, event)| event.job()).collect();
+        let (counted, ended) = hub.read_jobs(&jobs, read).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read retired jobs; they are missing from logs, metrics and charts");
+            hub.read(read)
         });
         metrics.events_applied.count_voided(hub.take_voided());
         // Log outside the state lock, or a blocked log sink would stop events from being applied.

@@ -106,6 +106,10 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
                 line!(info, index, "verification setting changed", setting = setting.name(), value, key);
             }
         }
+        Event::RetentionChanged(e) => {
+            let retire_after_ms = e.retire_after.map(|delay| delay.0);
+            line!(info, index, "retention settings changed", retire_after_ms, key);
+        }
         Event::AgentKeyReplaced(e) => line!(warn, index, "agent key replaced", agent = %e.agent),
         Event::AgentProvenWrong(e) => {
             let shard = ShardId { job: e.job, shard: e.shard };

@@ -114,6 +114,9 @@ events! {
     JobSucceeded Decision "job.succeeded" (job),
     JobFailed Decision "job.failed" (job),
     JobCancelled Decision "job.cancelled" (job),
+    // Not marked as the job's, because its owner sees no difference.
+    JobRetired Decision "job.retired",
+    RetentionChanged Fact(ClusterAdmin) "retention.changed",
 
     ShardAssigned Decision "shard.assigned" (job),
     LeasesRenewed Fact "leases.renewed",

@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::unit::Credits;
-use crate::{Gpus, Resources, named};
+use crate::{DurationMs, Gpus, Resources, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -200,4 +200,21 @@ pub struct JobFailed {
 pub struct JobCancelled {
     pub job: JobId,
     pub reason: Option<String>,
+}
+
+/// A finished job left the replicated state. Each node keeps its record on disk.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct JobRetired {
+    pub job: JobId,
+}
+
+/// An operator changed the cluster's settings for finished jobs. Those that are `None` keep their values.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct RetentionChanged {
+    /// How long after its end a job retires.
+    pub retire_after: Option<DurationMs>,
+}
+
+impl RetentionChanged {
+    pub const RETIRE_AFTER_MAX: DurationMs = DurationMs(30 * 86_400_000);
 }

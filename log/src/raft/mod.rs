@@ -180,6 +180,7 @@ impl Core {
         // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.machine.close();
         self.store.close().await;
         self.role.send_modify(|role| role.state = RoleState::Stopped);
         self.stopped.send_replace(true);

@@ -3,7 +3,8 @@
 use super::json::Object;
 use super::request::{canonical_request, changes, verify_mode};
 use crate::digest::digest_of;
-
+use crate::jobs::Job;
+use crate::verification::JobChecks;
 use crate::world::{EventMetadata, World};
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -46,6 +47,9 @@ pub(super) struct Context<'a> {
     pub meta: Option<&'a EventMetadata>,
     pub by: Option<&'a RequestOrigin>,
     pub world: &'a World,
+    /// The event's job and the tally of its spot checks, which may have retired from `world`.
+    pub job: Option<&'a Job>,
+    pub checks: JobChecks,
 }
 
 impl Context<'_> {
@@ -53,11 +57,14 @@ impl Context<'_> {
         TransferId::from_event(self.index).to_string()
     }
 
+    /// Returns the assurance level and the error bound of a job that has succeeded.
+    fn assurance(&self) -> (&'static str, String) {
+        self.job.map_or(("none", "1".into()), |job| self.checks.assurance(job))
+    }
+
     fn entries(&self) -> Vec<LedgerPosting> {
-        let entries = self
-            .meta
-            .map(|meta| meta.entries.clone())
-            .or_else(|| self.world.ledger.entries_of(self.event, &self.world.jobs));
+        let entries =
+            self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.ledger.entries_of(self.event, self.job));
         let entries = entries.into_iter().flatten();
         entries
             .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
@@ -182,7 +189,7 @@ event_data! { |e, cx|
     JobCancelRequested "job.cancel_requested" { reason: Option<String> }
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {
-        hold: Option<String> = cx.world.jobs.get(e.job).and_then(|job| job.hold).map(|hold| hold.transfer).export(),
+        hold: Option<String> = cx.job.and_then(|job| job.hold).map(|hold| hold.transfer).export(),
         reserved: String,
     }
     StagePlanned "stage.planned" {
@@ -202,16 +209,18 @@ event_data! { |e, cx|
     }
     JobSucceeded "job.succeeded" {
         version: u32, digest: Digest, bytes: u64,
-        assurance: String = assurance(cx.world, e.job).0.into(),
-        error_bound: String = assurance(cx.world, e.job).1,
+        assurance: String = cx.assurance().0.into(),
+        error_bound: String = cx.assurance().1,
         verification: VerificationCounts = VerificationCounts {
-            spot_checked: cx.world.jobs.get(e.job).map_or(0, |job| job.shard_count - e.structural),
+            spot_checked: cx.job.map_or(0, |job| job.shard_count - e.structural),
             structural: e.structural,
         },
         evidence: Digest,
     }
     JobFailed "job.failed" { code: String, detail: String }
     JobCancelled "job.cancelled" { reason: Option<String> }
+    JobRetired "job.retired" { job: String }
+    RetentionChanged "retention.changed" { retire_after_ms: Option<u64> = e.retire_after.map(|delay| delay.0) }
     StagesCompared "stages.compared" { changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
@@ -392,9 +401,4 @@ impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
     fn export(&self) -> Vec<T> {
         self.iter().map(S::export).collect()
     }
-}
-
-/// Returns the assurance level and the error bound of a job that has succeeded.
-fn assurance(world: &World, id: JobId) -> (&'static str, String) {
-    world.jobs.get(id).map_or(("none", "1".into()), |job| world.verification.of_job(id).assurance(job))
 }

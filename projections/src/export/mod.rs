@@ -12,7 +12,7 @@ pub use data::{EventData, LedgerPosting, PaidShards, VerificationCounts};
 pub use exporter::Exporter;
 pub use request::{canonical_request, verify_mode};
 
-use crate::world::{EventMetadata, World, job_of};
+use crate::world::{EventMetadata, RetiredJob, World, job_of};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
@@ -97,7 +97,7 @@ impl Exported {
 ///
 /// With `meta` (produced by applying the event), `world` must be the state immediately after the event. Without it,
 /// `world` may be any later state, and the result lacks causes, the sequence number and the ledger entries of
-/// `credit.voided`.
+/// `credit.voided`. If the event's job has retired from that state, use [`render_retired`].
 pub fn render(
     place: EventPlace,
     by: Option<&RequestOrigin>,
@@ -105,9 +105,29 @@ pub fn render(
     meta: Option<&EventMetadata>,
     world: &World,
 ) -> Exported {
+    let id = job_of(place.index, event);
+    let (job, checks) = (id.and_then(|id| world.jobs.get(id)), id.map(|id| world.verification.of_job(id)));
+    let checks = checks.unwrap_or_default();
+    render_in(place, &data::Context { index: place.index, event, meta, by, world, job, checks })
+}
+
+/// Like [`render`] without metadata, for an event of a job that has retired from `world`.
+pub fn render_retired(
+    place: EventPlace,
+    by: Option<&RequestOrigin>,
+    event: &Event,
+    record: &RetiredJob,
+    world: &World,
+) -> Exported {
+    let (job, checks) = (Some(&record.job), record.checks);
+    render_in(place, &data::Context { index: place.index, event, meta: None, by, world, job, checks })
+}
+
+fn render_in(place: EventPlace, context: &data::Context<'_>) -> Exported {
+    let data::Context { event, meta, by, world, job, .. } = *context;
     let project = match meta {
         Some(meta) => meta.project,
-        None => world.project_of(place.index, event),
+        None => world.project_of(place.index, event).or(job.map(|job| job.project())),
     };
     Exported {
         place,
@@ -121,7 +141,7 @@ pub fn render(
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),
         by: by.copied(),
         head: None,
-        data: EventData::of(event, &data::Context { index: place.index, event, meta, by, world }),
+        data: EventData::of(event, context),
     }
 }
 

@@ -290,6 +290,30 @@ impl Jobs {
             job.error = error;
         });
     }
+
+    pub(crate) fn set_retire_after(&mut self, delay: Option<DurationMs>) {
+        self.retire_after = delay.or(self.retire_after);
+    }
+
+    /// Records whether a finished job is ready to retire.
+    pub(crate) fn set_settled(&mut self, id: JobId, is_settled: bool) {
+        self.settled.set_member((self[id].ended_at.expect("the job has finished"), id), is_settled);
+    }
+
+    /// Removes and returns a settled job.
+    pub(crate) fn retire(&mut self, id: JobId) -> Job {
+        let job = self.jobs.remove(&id).expect("events refer only to existing jobs");
+        let was_settled = job.ended_at.is_some_and(|at| self.settled.remove(&(at, id)).is_some());
+        assert!(was_settled, "only a settled job can retire");
+        self.by_project.remove(&(job.project(), id));
+        self.retired_max = self.retired_max.max(Some(id));
+        job
+    }
+
+    /// See [`World::reinstate`](crate::World::reinstate).
+    pub(crate) fn reinstate(&mut self, id: JobId, job: Job) {
+        self.jobs.insert(id, job);
+    }
 }
 
 /// Moves a median estimate one step towards a sample. Unlike a mean, it barely moves when a few slow agents respond.

@@ -2,6 +2,7 @@
 
 use crate::adapter::{Accumulator, Adapter, Adapters};
 use crate::demand::Demand;
+use crate::rejection::Rejection;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -180,6 +181,16 @@ pub struct Job {
 impl Job {
     pub fn project(&self) -> ProjectId {
         self.submitted.project
+    }
+
+    /// Checks that a client can still act on the job. `action` describes the request in the error.
+    ///
+    /// # Errors
+    /// [`Rejection::InvalidTransition`] if the job has finished.
+    pub fn require_open(&self, action: &str) -> Result<(), Rejection> {
+        let Some(ended) = self.ended else { return Ok(()) };
+        let reason = alloc::format!("it already finished at index {ended} ({})", self.state.name());
+        Err(Rejection::invalid_transition(action, reason))
     }
 
     /// Returns the state that clients see. A paused job is reported as such while it still has shards to start.

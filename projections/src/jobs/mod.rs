@@ -16,6 +16,10 @@ use serde::{Deserialize, Serialize};
 
 /// An effect that has been started this many times without an outcome is not started again.
 pub(crate) const EFFECT_TRIES_MAX: u8 = 2;
+/// How long after its end a job retires, unless an operator has changed that.
+const RETIRE_AFTER: DurationMs = DurationMs(600_000);
+/// While more jobs than this are waiting to retire, the oldest ones retire early.
+pub const SETTLED_JOBS_MAX: u64 = 4096;
 
 /// Totals over a project's open jobs.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -33,7 +37,7 @@ pub struct ProjectLoad {
     pub expected_accumulator_bytes: u64,
 }
 
-/// All jobs, with indexes for the work that is due on them.
+/// The jobs that have not retired, with indexes for the work that is due on them.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Jobs {
     jobs: CowMap<JobId, Job>,
@@ -49,9 +53,15 @@ pub struct Jobs {
     /// Projects that cannot, and whose daily limit resets at midnight.
     awaiting_midnight: CowMap<ProjectId, ()>,
     deadlines: CowMap<(Timestamp, JobId), ()>,
+    /// Finished jobs that no event can change any more, by the time at which they ended.
+    settled: CowMap<(Timestamp, JobId), ()>,
+    /// `None` for the default.
+    retire_after: Option<DurationMs>,
+    /// The highest id of any job that has retired.
+    retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, settled; retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -62,6 +72,7 @@ impl Index<JobId> for Jobs {
 }
 
 impl Jobs {
+    /// Returns a job unless it has retired.
     pub fn get(&self, id: JobId) -> Option<&Job> {
         self.jobs.get(&id)
     }
@@ -71,11 +82,37 @@ impl Jobs {
         self.get(id).filter(|job| job.ended.is_none())
     }
 
+    /// Returns whether a job is absent and old enough to have retired. Only the projection on disk knows if it did.
+    pub fn may_be_retired(&self, id: JobId) -> bool {
+        Some(id) <= self.retired_max && self.get(id).is_none()
+    }
+
+    pub fn has_retired_any(&self) -> bool {
+        self.retired_max.is_some()
+    }
+
+    /// Returns whether a job that is known to have been submitted has finished, whether or not it has retired since.
+    pub fn has_ended(&self, id: JobId) -> bool {
+        self.get(id).map_or(Some(id) <= self.retired_max, |job| job.ended.is_some())
+    }
+
+    /// Returns how long after its end a job retires.
+    pub fn retire_after(&self) -> DurationMs {
+        self.retire_after.unwrap_or(RETIRE_AFTER)
+    }
+
+    /// Returns the job that retires next, and when.
+    pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
+        let (ended_at, id) = *self.settled.first_key()?;
+        Some((if self.settled.len() > SETTLED_JOBS_MAX { ended_at } else { ended_at.after(self.retire_after()) }, id))
+    }
+
+    /// Returns the number of jobs that have not retired.
     pub fn count(&self) -> u64 {
         self.jobs.len()
     }
 
-    /// Returns all jobs, oldest first.
+    /// Returns the jobs that have not retired, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (JobId, &Job)> {
         self.jobs.iter().map(|(id, job)| (*id, job))
     }

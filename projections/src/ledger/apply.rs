@@ -15,19 +15,21 @@ impl Ledger {
     /// If the entries do not sum to zero, or overdraw a verification budget or an account that must not be negative.
     pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, now: Now) -> Vec<Entry> {
         let transfer = TransferId::from_event(now.index);
-        let mut entries = self.entries_of(event, jobs).unwrap_or_default();
+        let mut entries = self.entries_of(event, event.job().and_then(|id| jobs.get(id))).unwrap_or_default();
         match event {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
                 let (project, paid_by_hub) = (jobs[job].project(), purpose != Purpose::Result);
-                let accrual = Accrual { project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
+                let accrual =
+                    Accrual { job, project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
                 let payout = self.split(&accrual, count).payout;
                 if paid_by_hub {
                     self.spend_budget(project, payout);
                 }
                 self.earnings.get_or_default(provider).earned += payout;
                 self.accruals.insert(transfer, accrual);
+                self.accruals_by_job.insert((job, transfer), ());
             }
             Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job]),
             Event::CreditRefunded(e) => {
@@ -110,6 +112,7 @@ impl Ledger {
         accrual.count -= if are_voided { count } else { 0 };
         if accrual.unsigned_count == 0 {
             self.accruals.remove(&id);
+            self.accruals_by_job.remove(&(before.job, id));
         }
         before
     }

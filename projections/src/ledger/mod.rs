@@ -19,7 +19,7 @@ pub use price::Price;
 use crate::adapter::ShardCosts;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use crate::jobs::{Job, Jobs};
+use crate::jobs::Job;
 use account::{Split, transfer};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 /// A payment that can still be voided, because not all of its results have been signed.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Accrual {
+    job: JobId,
     project: ProjectId,
     provider: ProviderId,
     paid_by_hub: bool,
@@ -96,6 +97,7 @@ pub struct Ledger {
     /// what the hub has spent on the project's spot checks, reruns and refunds.
     verification_budgets: CowMap<ProjectId, Credits>,
     accruals: CowMap<TransferId, Accrual>,
+    accruals_by_job: CowMap<(JobId, TransferId), ()>,
     earnings: CowMap<ProviderId, Earnings>,
     holdback: Holdback,
     /// Settled payouts are kept. Each takes an operator's action, so they are few.
@@ -114,6 +116,7 @@ impl_root!(Ledger {
     prepaid,
     verification_budgets,
     accruals,
+    accruals_by_job,
     earnings,
     holdback,
     payouts,
@@ -176,6 +179,11 @@ impl Ledger {
     pub(crate) fn escrow_for_results(&self, id: JobId) -> Credits {
         let for_spot_checks = self.spot_check_funds.get(&id).map_or(0, |funds| funds.0);
         Credits(self.balance(Account::JobEscrow(id)).unsigned_abs() - for_spot_checks)
+    }
+
+    /// Returns whether a job has paid for results that are not signed yet, so that the payment may still be voided.
+    pub(crate) fn has_unsigned_results(&self, id: JobId) -> bool {
+        self.accruals_by_job.of(id).next().is_some()
     }
 
     pub fn earnings(&self, provider: ProviderId) -> Earnings {
@@ -262,22 +270,22 @@ impl Ledger {
         Some((Credits(split.charge), Credits(split.payout)))
     }
 
-    /// Returns the entries of a transfer, given any state from the event onwards.
+    /// Returns the entries of a transfer, given any state from the event onwards and the event's job.
     ///
     /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state before it.
-    pub(crate) fn entries_of(&self, event: &Event, jobs: &Jobs) -> Option<Vec<Entry>> {
+    pub(crate) fn entries_of(&self, event: &Event, job: Option<&Job>) -> Option<Vec<Entry>> {
         use Account::*;
-        let available = |job| jobs.get(job).map(|job| ProjectAvailable(job.project()));
+        let available = job.map(|job| ProjectAvailable(job.project()));
         Some(match event {
             Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
             Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
-            Event::CreditHeld(e) => transfer(available(e.job)?, JobEscrow(e.job), e.amount),
+            Event::CreditHeld(e) => transfer(available?, JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
                 let payer = if e.purpose == Purpose::Result { JobEscrow(e.job) } else { HubVerification };
                 Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)
             }
-            Event::CreditReleased(e) => transfer(JobEscrow(e.job), available(e.job)?, e.amount),
-            Event::CreditRefunded(e) => transfer(HubVerification, available(e.job)?, e.amount),
+            Event::CreditReleased(e) => transfer(JobEscrow(e.job), available?, e.amount),
+            Event::CreditRefunded(e) => transfer(HubVerification, available?, e.amount),
             Event::CreditPosted(e) => transfer(ProviderHeld(e.provider), ProviderPayable(e.provider), e.amount),
             Event::CreditForfeited(CreditForfeited { provider, amount, .. })
             | Event::CreditShared(CreditShared { provider, amount, .. }) => {

@@ -2,6 +2,7 @@
 
 use crate::export::json::{Object, fields};
 use crate::world::World;
+use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use forge_event::unit::signed;
 use forge_event::*;
@@ -58,6 +59,8 @@ pub struct Report {
     pub world: World,
     /// The head before the first batch. Unless it is the empty head, the state at that point came from a snapshot.
     pub start: Head,
+    /// The result digests of the jobs that retired during the replay, or `None` if they were not kept.
+    pub retired_results: Option<BTreeMap<JobId, Digest>>,
     /// The log time of the first batch.
     pub first_at: Option<Timestamp>,
     /// The last event that the expected head covers, once that head has been found.
@@ -110,11 +113,12 @@ impl Report {
 
     /// Returns the output of `forge log replay -o json`, which adds the final state to that of `verify`.
     pub fn replay_json(&self) -> String {
-        let jobs = self.world.jobs.iter();
+        let mut results = self.retired_results.clone().unwrap_or_default();
+        results.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));
         let balances = self.world.ledger.balances();
         self.verified()
             .field("index", self.world.head.events)
-            .object("jobs", jobs.filter_map(|(id, job)| Some((id.to_string(), job.result.as_ref()?.digest))))
+            .object("jobs", results.into_iter().map(|(id, digest)| (id.to_string(), digest)))
             .object("balances", balances.map(|(account, amount)| (account.to_string(), signed(amount))))
             .field("state_digest", self.world.state_digest().digest)
             .end()

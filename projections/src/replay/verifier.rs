@@ -3,7 +3,7 @@
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
 use crate::rules::check_compatible;
-use crate::world::World;
+use crate::world::{RetiredChange, World};
 use alloc::string::{String, ToString};
 use forge_event::archive::{ArchiveError, ArchivedBatch, Cursor, Header};
 use forge_event::codec::DecodeError;
@@ -42,6 +42,7 @@ impl Source for &[u8] {
 /// Replays an in-memory archive that starts at the beginning of its log.
 pub fn verify(mut bytes: &[u8], adapters: &dyn Adapters, options: Options<'_>) -> Report {
     let mut verifier = Verifier::new(adapters, options, None);
+    verifier.keep_results();
     verifier.file(None, &mut bytes);
     verifier.finish()
 }
@@ -79,6 +80,11 @@ impl<'a> Verifier<'a> {
     /// With `expected_head`, the log is valid only if the hash chain has that digest after one of its batches.
     pub fn new(adapters: &'a dyn Adapters, options: Options<'a>, expected_head: Option<Digest>) -> Self {
         Verifier { adapters, options, expected_head, report: Report::default() }
+    }
+
+    /// Keeps the result digests of retired jobs for [`Report::replay_json`], which takes memory for each.
+    pub fn keep_results(&mut self) {
+        self.report.retired_results.get_or_insert_default();
     }
 
     /// Replays the next file, and returns whether another could follow: there is no fault, and `until` is still ahead.
@@ -180,6 +186,12 @@ impl<'a> Verifier<'a> {
         self.compare(batch, &derived)?;
         self.report.rederived += derived.len() as u64;
         self.report.world.end_batch(step.frame, step.head);
+        let Some(results) = &mut self.report.retired_results else { return Ok(()) };
+        for change in self.report.world.retired_changes() {
+            if let RetiredChange::Add(record) = change {
+                results.extend(record.job.result.as_ref().map(|result| (record.id, result.digest)));
+            }
+        }
         Ok(())
     }
 
@@ -213,7 +225,8 @@ impl<'a> Verifier<'a> {
     }
 
     fn recheck_results(&mut self, e: &ResultReceived) -> Checked {
-        let job = &self.report.world.jobs[e.job];
+        // A result that arrives after its job has retired is rejected whatever it contains.
+        let Some(job) = self.report.world.jobs.get(e.job) else { return Ok(()) };
         let submitted = &job.submitted;
         let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
         let Some(adapter) = adapter else { return Ok(()) };

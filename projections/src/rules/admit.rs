@@ -68,6 +68,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
         Event::StagePlanned(e) => jobs::admit::planned(world, e),
         Event::JobReduced(e) => jobs::admit::reduced(world, e),
+        Event::RetentionChanged(e) => jobs::retirement::admit_settings(e),
 
         Event::LeasesRenewed(e) => {
             world.agents.require_session(e.agent, e.epoch)?;

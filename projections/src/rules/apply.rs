@@ -81,6 +81,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::JobSucceeded(e) => jobs::apply::succeeded(world, e),
         Event::JobFailed(e) => jobs::apply::failed(world, e),
         Event::JobCancelled(e) => jobs::apply::cancelled(world, e),
+        Event::JobRetired(e) => jobs::retirement::retired(world, e.job),
+        Event::RetentionChanged(e) => world.jobs.set_retire_after(e.retire_after),
 
         Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
         Event::LeasesRenewed(e) => world.scheduler.renew(e, &world.cluster, now.at),
@@ -127,8 +129,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::PayoutReturned(_) => payments::apply(world, event, adapters),
     }
 
-    if let Some(job) = job_of(now.index, event) {
+    // A result can arrive after its job has retired.
+    if let Some(job) = job_of(now.index, event).filter(|job| !world.jobs.may_be_retired(*job)) {
         world.jobs.touch(job, now);
+        jobs::retirement::refresh(world, job);
     }
     if let Some(project) = world.project_of(now.index, event) {
         world.batch.metadata.project = Some(project);

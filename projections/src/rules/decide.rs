@@ -95,8 +95,9 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.batch.chosen.is_empty());
     spot_checks::open_chosen(d);
-    // This comes last, because any step may close a job's last spot check.
+    // This follows the other steps, because any step may close a job's last spot check.
     recall::compare_stages(d);
+    jobs::retirement::retire_due(d);
 
     d.world.batch.assert_settled();
     core::mem::take(&mut d.decisions)
@@ -124,6 +125,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     let times = [
         scheduler.next_retry_time(*at),
         jobs.next_deadline().map(|(deadline, _)| deadline),
+        jobs.next_retirement().map(|(due, _)| due),
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),
         world.verification.spot_checks().next_ready(*at),
         world.ledger.holdback().next_expiry(),

@@ -57,7 +57,7 @@ pub struct Verification {
     trust: Trust,
     spot_checks: SpotChecks,
     recalls: Recalls,
-    /// For open and succeeded jobs.
+    /// For open jobs, and for succeeded ones until they retire.
     jobs: CowMap<JobId, JobChecks>,
     recent: RecentChecks,
 }
@@ -184,6 +184,11 @@ impl Verification {
     pub(crate) fn forget_agent(&mut self, id: AgentId) {
         self.trust.forget_agent(id);
         self.spot_checks.forget_agent(id);
+    }
+
+    /// See [`World::reinstate`](crate::World::reinstate).
+    pub(crate) fn reinstate(&mut self, id: JobId, checks: JobChecks) {
+        self.jobs.insert(id, checks);
     }
 
     pub(crate) fn remove_job(&mut self, id: JobId) {

@@ -1,5 +1,6 @@
 //! Scratch state of the batch that is being applied: the follow-ups that its events leave for its decisions.
 
+use super::RetiredChange;
 use crate::jobs::Failure;
 use crate::ledger::Entry;
 use crate::random::Random;
@@ -102,6 +103,8 @@ pub(crate) struct BatchContext {
     pub reduced: Vec<JobId>,
     pub cancel_requests: VecDeque<(EventIndex, JobCancelRequested)>,
     pub pending_failures: Vec<PendingFailure>,
+    /// What the batch changes in the projection of retired jobs. The rules never read it.
+    pub retired_changes: Vec<RetiredChange>,
 
     /// Results that have been chosen for a spot check.
     pub chosen: VecDeque<Candidate>,

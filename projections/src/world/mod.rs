@@ -2,10 +2,12 @@
 
 mod batch;
 mod queries;
+mod retired;
 
 pub use batch::EventMetadata;
 pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, ReportedFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
+pub use retired::{RetiredChange, RetiredJob};
 
 use crate::agents::Agents;
 use crate::aggregation::Aggregation;

@@ -53,7 +53,7 @@ pub fn job_of(index: EventIndex, event: &Event) -> Option<JobId> {
 }
 
 impl World {
-    /// Returns the project that the event at `index` belongs to, given any state from that event onwards.
+    /// Returns the project that the event at `index` belongs to, given any later state that has the event's job.
     pub fn project_of(&self, index: EventIndex, event: &Event) -> Option<ProjectId> {
         match event {
             Event::ProjectCreated(_) => Some(ProjectId::from_event(index)),

@@ -21,6 +21,7 @@ mod lists;
 mod monitoring;
 mod point_in_time;
 mod response_fields;
+mod retirement;
 mod store;
 mod streams;
 mod trust_level;

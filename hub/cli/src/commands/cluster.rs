@@ -10,6 +10,7 @@ use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Leadership, Member, MemberRole, NodeRemoval};
 use forge_api::readable::{bytes, counted};
 use forge_api::requests::{InviteRequest, TransferRequest};
+use forge_api::retention::{Retention, RetentionRequest};
 use forge_protocol::token::Token;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -58,6 +59,15 @@ pub enum Verb {
         /// Node ID, e.g. n2
         node: String,
     },
+    /// Show or change what happens to finished jobs
+    #[command(after_help = "Examples:
+  forge cluster retention
+  forge cluster retention --retire-after 1m")]
+    Retention {
+        /// How long a finished job stays in memory before it moves to disk, where it remains readable
+        #[arg(long, value_name = "DURATION")]
+        retire_after: Option<String>,
+    },
     /// Remove a lost node and create a join token for its replacement
     Replace {
         /// Node ID, e.g. n2
@@ -97,6 +107,13 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session
                 .print::<Leadership>(Request { wait: Duration::from_secs(5), ..request }, &[field!("leader", leader)])
                 .await
+        }
+        Verb::Retention { retire_after } => {
+            let request = match retire_after {
+                None => Request::get("/v1/cluster/retention"),
+                retire_after => Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after }),
+            };
+            session.print::<Retention>(request, &[field!("retire after", retire_after)]).await
         }
         Verb::Replace { node } => {
             confirm(session.global.yes, &format!("Remove {node} and replace it"))?;

@@ -187,6 +187,10 @@ const SUMMARY: &[Column<JobSummary>] = &[
     column("by state", |jobs| join(&jobs.by_state, ", ", |(state, count)| format!("{count} {state}"))),
     column("by kind", |jobs| join(&jobs.by_kind, ", ", |(kind, count)| format!("{count} {kind}"))),
     column("cost", |jobs| format!("{} credits", credits(&jobs.credits_spent))),
+    column("covers", |jobs| match &jobs.complete_after {
+        Some(time) => format!("jobs created after {time}; use --until for earlier ones"),
+        None => "all matching jobs".into(),
+    }),
 ];
 
 const SHARDS: &[Column<Shard>] = &[

@@ -65,13 +65,21 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
-    check_all(&[file.to_owned()], None, until)
+    check_all(&[file.to_owned()], None, until, false)
 }
 
-/// Like [`check`], for consecutive exports that must contain `head`.
-fn check_all(files: &[PathBuf], head: Option<Digest>, until: Option<EventIndex>) -> Result<Report, Failure> {
+/// Like [`check`], for consecutive exports that must contain `head`. With `replay`, the report keeps every job's result.
+fn check_all(
+    files: &[PathBuf],
+    head: Option<Digest>,
+    until: Option<EventIndex>,
+    replay: bool,
+) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
     let mut verifier = Verifier::new(&Registry, options, head);
+    if replay {
+        verifier.keep_results();
+    }
     for file in files {
         let (mut export, snapshot) = ExportFile::open(file)?;
         let continues = verifier.file(snapshot, &mut export);
@@ -106,7 +114,7 @@ pub fn run(
     until: Option<EventIndex>,
     replay: bool,
 ) -> CommandResult {
-    let report = check_all(files, head, until)?;
+    let report = check_all(files, head, until, replay)?;
     if let Some(until) = until.filter(|until| until.0 < report.start.events) {
         let start = report.start.events;
         return Err(Failure::usage(format!("--until {until} precedes the export, which starts after event {start}")));

@@ -28,7 +28,7 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
     runtime.block_on(async {
-        let (services, key) = exported::open(bytes.into(), report.world).context("reading the export")?;
+        let (services, key) = exported::open(bytes.into(), report.world).await.context("reading the export")?;
         let listener = TcpListener::bind(listen).with_context(|| format!("listening on {listen}"))?;
         listener.set_nonblocking(true).context("configuring the listener")?;
         let url = format!("http://{}", listener.local_addr().context("reading the listen address")?);

@@ -54,6 +54,7 @@ fn details(data: EventData) -> Option<String> {
         JobAdmitted { reserved, .. } => format!("Admitted; {} credits reserved", credits(&reserved)),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
         JobCancelled { reason, .. } => with_reason("Job cancelled", reason),
+        JobRetired { job } => format!("Job {job} moved from memory to disk"),
         JobChanged { changes, reason, .. } => {
             let changes: Vec<String> = changes.iter().map(|(field, new)| change(field, new)).collect();
             with_reason(&capitalize(&changes.join(", ")), reason)

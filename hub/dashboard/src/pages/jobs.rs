@@ -142,7 +142,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     });
     let total = tabs.iter().find(|(_, state, _)| *state == params.state).map(|(.., total)| *total);
     let next_url = jobs.next_page_token.as_deref().map(|token| params.next_url(&period, token));
-    let details = html! { (counted(summary.total, "job")) ", " (credits(&summary.credits_spent)) " credits spent" };
+    let details = html! { (counted(summary.total, "job")) ", " (credits(&summary.credits_spent)) " credits spent" @if summary.complete_after.is_some() { " among the most recent jobs" } };
     let actions = html! {
         @if !jobs.data.is_empty() {
             a class="btn" href=(params.url("/jobs.csv", &params.state)) download { "Export CSV" }
@@ -159,7 +159,9 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
                 }
             }
         }
-        @if jobs.data.is_empty() && params.is_filtered() {
+        @if let Some(older) = next_url.as_ref().filter(|_| jobs.data.is_empty()) {
+            (empty_state("No matching jobs so far", html! { p { (link(older, "Search older jobs")) } }))
+        } @else if jobs.data.is_empty() && params.is_filtered() {
             (empty_state("No matching jobs", html! { p { (link("/jobs", "Clear filters")) } }))
         } @else {
             (table(&session, &jobs.data))

@@ -2,6 +2,7 @@
 
 use crate::ingress::response::{ApiError, history_problem};
 use crate::ingress::state::RestState;
+use crate::ingress::view::retired_problem;
 use crate::storage::history::{IndexKey, Search};
 use forge_api::shard::{Attempt, AttemptOutcome, AttemptSeconds};
 use forge_event::*;
@@ -50,7 +51,8 @@ impl Attempts {
             attempts: BTreeMap::new(),
             complete: from == job.0,
         };
-        let project = rest.hub.read(|w| w.jobs.get(job).map(|job| job.submitted.project));
+        let project =
+            rest.hub.read_jobs(&[job], |w| w.jobs.get(job).map(|job| job.project())).map_err(retired_problem)?;
         let _permit = rest.permit_long_read(project).await;
         let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
         while let Some(read) = batches.next().await {

@@ -23,7 +23,7 @@ const EVENTS_MAX: u64 = 200_000;
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let view = request.view().await?;
+    let view = request.view().await?.with_job(&id)?;
     let read = |known: (JobId, &Job), upto| (known.0, known.1.clone(), EventIndex(upto));
     let (job, known, upto) = view.find(|w| request.job(w, &id).map(|known| read(known, w.head.events)))?;
     let data = estimates(&request.rest, job, &known, upto).await?;

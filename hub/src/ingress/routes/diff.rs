@@ -1,17 +1,22 @@
 //! Compares the states at two points in the log.
 
 use crate::budget::Meter;
+use crate::handle::retired::{Ids, Reader, merge};
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
-use crate::ingress::view::{moment, state_at};
+use crate::ingress::view::{moment, retired_problem, state_at};
 use crate::ingress::work;
 use crate::storage::past;
 use axum::http::StatusCode;
 use forge_api::Problem;
-use forge_api::diff::{Diff, LogPosition, Subject};
+use forge_api::diff::{Change, Diff, LogPosition, Subject};
 use forge_event::*;
-use forge_projections::World;
+use forge_projections::{Adapters, World};
+use std::io;
+
+/// Maximum number of retired jobs that are in memory at a time.
+const REINSTATED_JOBS_MAX: u64 = 1024;
 
 /// Lists the changes between two points in the log.
 ///
@@ -48,14 +53,27 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
     // Later pages are slow because all earlier changes are recomputed.
     let compare = move |meter: &Meter| {
-        let subjects = subjects(&to, &from, project, sees_agents).take_while(|_| !meter.stop().is_cancelled());
-        let subjects = subjects.filter(|one| subject.as_ref().is_none_or(|subject| one.id() == *subject));
-        let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.adapters()));
-        // Both states are fixed across pages, so a change's position in the list is a stable key.
-        let changes = (1..).zip(changes).filter(|(position, _)| paging.includes(*position));
-        paging.page_of(changes, to.head.events)
+        hub.retired().scan(|retired| {
+            let mut states = States { before: &from, after: &to, reinstated: (*to).clone(), retired };
+            let (mut changes, mut position) = (Vec::new(), 0);
+            for one in subjects(&to, &from, retired, project, sees_agents)? {
+                let one = one?;
+                if changes.len() > paging.limit || meter.stop().is_cancelled() {
+                    break;
+                }
+                if subject.as_ref().is_some_and(|subject| one.id() != *subject) {
+                    continue;
+                }
+                for change in states.changes(one, hub.adapters())? {
+                    // Both states are fixed across pages, so a change's position in the list is a stable key.
+                    position += 1;
+                    changes.extend(paging.includes(position).then_some((position, change)));
+                }
+            }
+            Ok(paging.page_of(changes, to.head.events))
+        })
     };
-    let page = work::run(&request, request.key_project, compare).await?;
+    let page = work::run(&request, request.key_project, compare).await?.map_err(retired_problem)?;
     if page.next_page_token.is_some() {
         request.rest.past.keep_state(after.clone());
     }
@@ -68,19 +86,50 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &diff), EventIndex(after.head.events))))
 }
 
+/// The two states that a diff compares.
+struct States<'a> {
+    before: &'a World,
+    after: &'a World,
+    /// `after` with some of the jobs that have retired from it.
+    reinstated: World,
+    retired: &'a Reader,
+}
+
+impl States<'_> {
+    fn changes(&mut self, subject: Subject, adapters: &dyn Adapters) -> io::Result<Vec<Change>> {
+        let Subject::Job(id) = subject else { return Ok(subject.changes(self.before, self.after, adapters)) };
+        if self.reinstated.jobs.count() >= self.after.jobs.count() + REINSTATED_JOBS_MAX {
+            self.reinstated = self.after.clone();
+        }
+        if self.after.jobs.may_be_retired(id)
+            && let Some(record) = self.retired.get(id)?
+        {
+            self.reinstated.reinstate(record);
+        }
+        let has_changed = self.reinstated.jobs.get(id).is_some_and(|job| job.updated.0 > self.before.head.events);
+        Ok(if has_changed { subject.changes(self.before, &self.reinstated, adapters) } else { Vec::new() })
+    }
+}
+
 /// Lists the subjects that may have changed since `before`: projects, jobs (newest first), providers, then agents.
 fn subjects<'w>(
     after: &'w World,
     before: &'w World,
+    retired: &Reader,
     project: Option<ProjectId>,
     sees_agents: bool,
-) -> impl Iterator<Item = Subject> + 'w {
+) -> io::Result<impl Iterator<Item = io::Result<Subject>> + use<'w>> {
     let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
     let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
-    let jobs = after.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
-    let jobs = jobs.filter(|(_, job)| job.updated.0 > before.head.events).map(|(id, _)| id);
+    // A job that had already retired from `before` cannot have changed.
+    let new_ids = before.head.events + 1..after.head.events + 1;
+    let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, true)?;
+    for world in [before, after] {
+        let own = world.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
+        jobs.push(Box::new(own.map(|(id, _)| Ok(id))));
+    }
     let providers = after.agents.providers().map(|(id, _)| id).filter(move |_| sees_agents);
     let agents = after.agents.iter().map(|(id, _)| id).filter(move |_| sees_agents);
-    let projects = projects.map(Subject::Project).chain(jobs.map(Subject::Job));
-    projects.chain(providers.map(Subject::Provider)).chain(agents.map(Subject::Agent))
+    let projects = projects.map(Subject::Project).map(Ok).chain(merge(jobs, true).map(|id| id.map(Subject::Job)));
+    Ok(projects.chain(providers.map(Subject::Provider).chain(agents.map(Subject::Agent)).map(Ok)))
 }

@@ -32,7 +32,7 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
         (String = "text/event-stream")))),
     security(("key" = ["jobs:read"])))]
 pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let view = request.view().await?;
+    let view = request.view().await?.with_job(&id)?;
     let job = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
     let types = types(&request)?;
     // A job has no events before its submission.
@@ -53,7 +53,7 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         (String = "text/event-stream")))),
     security(("key" = ["audit:read"]), ("key" = ["jobs:read"]), ("key" = ["provider"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
-    let view = request.view().await?;
+    let view = request.view().await?.with_job(request.parameter("subject").unwrap_or_default())?;
     let provider = request.access.provider;
     let is_auditor = request.has_scope(Scope::AuditRead) && request.parameter("project").is_none();
     let (mut job, mut subject) = (None, None);

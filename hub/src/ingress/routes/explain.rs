@@ -48,7 +48,7 @@ async fn explained(
     shard: Option<ShardIndex>,
     explain: impl Fn(&World) -> Result<Explanation, Problem>,
 ) -> ApiResult {
-    let view = request.view().await?.fixed();
+    let view = request.view().await?.fixed().with_job(&job.to_string())?;
     let (index, failed, mut explanation) = view.find(|world| {
         let failed = request.job(world, &job.to_string()).map(|(_, known)| known.failed_attempt_count > 0);
         // A job in another project must be indistinguishable from one that does not exist.

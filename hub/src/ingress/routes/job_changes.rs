@@ -1,6 +1,6 @@
 //! Operations on a submitted job: update, pause, resume, cancel and retry.
 
-use super::jobs::{explained, is_final, submit_fact};
+use super::jobs::{explained, submit_fact};
 use super::plan::check_inputs;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
@@ -61,29 +61,30 @@ async fn apply(
     id: &str,
     body: &Value,
     reason: Option<String>,
-    read: impl FnOnce(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
+    read: impl Fn(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
 ) -> ApiResult {
-    request.wait_for_consistency().await?;
+    let view = request.wait_for_consistency().await?.with_job(id)?;
     let mut replayed = request.earlier_commit(body)?.is_some();
-    let (job, etag, changes) = request.hub().read(|world| {
+    let (job, etag, changes, open) = view.find(|world| {
         let (job, known) = request.job(world, id)?;
         let mut changes = read(known).map_err(Problem::fields)?;
         let is_paused = world.jobs[job].paused.is_some();
-        // Drop a redundant pause or resume, unless the job has finished: the leader must reject that.
+        // Drop a redundant pause or resume, unless the job has finished, which is an error.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
-        Ok::<_, Problem>((job, Job::etag(job, known, world), changes))
+        Ok((job, Job::etag(job, known, world), changes, known.require_open("change the job")))
     })?;
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
+            // The leader would not find a job that has retired.
+            open?;
             replayed = request.commit(body, JobChanged { job, changes, reason }).await?.replayed;
         }
     }
-    let view = View::present(request.hub());
     let shown = |known: &JobRecord, world: &World| {
         (EventIndex(world.head.events), Job::etag(job, known, world), explained(job, known, world, &view))
     };
-    let found = request.hub().read(|world| world.jobs.get(job).map(|known| shown(known, world)));
+    let found = view.find(|world| Ok(world.jobs.get(job).map(|known| shown(known, world))))?;
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
     response::set_header(response.headers_mut(), header::ETAG, &etag);
@@ -98,9 +99,9 @@ async fn apply(
     request_body = ChangeRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
-    request.wait_for_consistency().await?;
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
     let adapters = request.hub().adapters();
-    let submission = request.hub().read(|world| {
+    let submission = view.find(|world| {
         let (job, known) = request.job(world, &id)?;
         let is_recalled = world.verification.recalled_at(known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
@@ -124,9 +125,9 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
-    request.wait_for_consistency().await?;
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
     let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, Job::etag(n, j, w)));
-    let (job, state, etag) = request.hub().read(read)?;
+    let (job, state, etag) = view.find(read)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {
         request.check_if_match(&etag)?;
@@ -135,13 +136,13 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
         match request.commit(&body, JobCancelRequested { job, reason }).await {
             Ok(committed) => replayed = committed.replayed,
             // The job finished before the cancellation was committed, so its final state determines the response.
-            Err(rejected) if rejected.0.code == Code::InvalidTransition => {
+            Err(rejected) if matches!(rejected.0.code, Code::InvalidTransition | Code::NotFound) => {
                 request.barrier().await?;
             }
             Err(rejected) => return Err(rejected),
         }
         let wait = LongPoll { timeout: DurationMs(CANCEL_TIMEOUT.as_millis() as u64), since: None };
-        if !wait.until(&request, |w| is_final(w, job)).await {
+        if !wait.until(&request, |w| w.jobs.has_ended(job)).await {
             return Err(Problem::new(
                 Code::OutcomeUnknown,
                 "cancellation was requested, but the job has not stopped yet",
@@ -149,14 +150,13 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
             .into());
         }
     }
-    Ok(mark_replayed(cancelled(&request, job)?, replayed))
+    Ok(mark_replayed(cancelled(&view, job)?, replayed))
 }
 
-fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
-    let view = View::present(request.hub());
+fn cancelled(view: &View, id: JobId) -> ApiResult {
     let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, view.job(id, j, w));
-    let read = |w: &World| w.jobs.get(id).map(|j| shown(j, w));
-    let Some((index, state, ended, job)) = request.hub().read(read) else {
+    let read = |w: &World| Ok(w.jobs.get(id).map(|j| shown(j, w)));
+    let Some((index, state, ended, job)) = view.find(read)? else {
         return Err(Problem::not_found(format!("job {id}")).into());
     };
     if state == JobState::Cancelled {

@@ -1,8 +1,7 @@
-//! Submitting, listing and reading jobs.
+//! Submitting and reading jobs.
 
 use super::plan::{check_inputs, planned};
 use crate::ingress::long_poll::LongPoll;
-use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::trace_context;
@@ -10,16 +9,14 @@ use crate::ingress::view::View;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
-use forge_api::job::{Job, JobFilterParams, JobSummary, WaitOutcome, WaitingCounts};
-use forge_api::page::{Page, PageParams};
+use forge_api::job::{Job, WaitOutcome};
 use forge_api::submit::{self, JobRequest};
-use forge_api::{Code, Problem, text};
+use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::explain::Explainer;
-use forge_projections::jobs::{Job as JobRecord, JobState};
+use forge_projections::jobs::Job as JobRecord;
 use forge_projections::{Committed, World};
 use serde_json::Value;
-use std::collections::BTreeMap;
 
 /// Submits a job.
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
@@ -52,9 +49,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let id = JobId::from_event(committed.index);
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
-    let in_time = wait.until(&request, |w| is_final(w, id)).await;
-    let view = View::present(request.hub());
-    let body = view.read(|w| w.jobs.get(id).map(|j| view.job(id, j, w))).unwrap_or(submitted);
+    let in_time = wait.until(&request, |w| w.jobs.has_ended(id)).await;
+    let view = View::present(request.hub()).with_job(&id.to_string())?;
+    let body = view.find(|w| Ok(w.jobs.get(id).map(|j| view.job(id, j, w))))?.unwrap_or(submitted);
     let mut response = request.created(&committed, location, &with_meta(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
@@ -71,173 +68,20 @@ pub async fn submit_fact(
     let committed = request.commit(body, fact.clone()).await?;
     let id = JobId::from_event(committed.index);
     let mut created_at = committed.at;
-    if committed.replayed {
-        request.hub().read(|w| {
-            let Some(first) = w.jobs.get(id) else { return };
-            created_at = first.created_at;
-            // A retry has the same body but may carry a different span ID.
-            trace_context::copy(&first.submitted.labels, &mut fact.labels);
-        });
+    if committed.replayed
+        && let Some(first) =
+            View::present(request.hub()).with_job(&id.to_string())?.find(|w| Ok(w.jobs.get(id).cloned()))?
+    {
+        created_at = first.created_at;
+        // A retry has the same body but may carry a different span ID.
+        trace_context::copy(&first.submitted.labels, &mut fact.labels);
     }
     let job = Job::at_submission(id, &fact, created_at);
     Ok((committed, job))
 }
 
-pub fn is_final(world: &World, id: JobId) -> bool {
-    world.jobs.get(id).is_some_and(|j| j.state.is_final())
-}
-
 fn with_meta(job: &Job, in_time: bool) -> Job {
     Job { meta: Some(WaitOutcome { timed_out: !in_time }), ..job.clone() }
-}
-
-/// The filter parameters of a job list or summary.
-struct JobFilter<'r> {
-    states: Option<Vec<&'r str>>,
-    kind: Option<&'r str>,
-    name: Option<&'r str>,
-    name_prefix: Option<&'r str>,
-    /// Lowercased.
-    search: Option<String>,
-    key: Option<KeyId>,
-    labels: Vec<(&'r str, &'r str)>,
-    created_after: Option<Timestamp>,
-    created_before: Option<Timestamp>,
-}
-
-impl<'r> JobFilter<'r> {
-    const PARAMETERS: [&'static str; 8] =
-        ["state", "kind", "name", "name_prefix", "search", "key", "created_after", "created_before"];
-
-    fn parse(request: &'r ApiRequest) -> Result<JobFilter<'r>, ApiError> {
-        request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
-        Ok(JobFilter {
-            states: request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?,
-            kind: request.parameter("kind"),
-            name: request.parameter("name"),
-            name_prefix: request.parameter("name_prefix"),
-            search: request.parameter("search").map(str::to_lowercase),
-            key: request.parse_parameter("key", |text| match text {
-                "self" => Ok(request.key),
-                id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
-            })?,
-            labels: request.parameters_with_prefix("label.").collect(),
-            created_after: request.parse_parameter("created_after", text::time)?,
-            created_before: request.parse_parameter("created_before", text::time)?,
-        })
-    }
-
-    /// Whether the filter matches only active jobs.
-    fn wants_open(&self) -> bool {
-        let is_final = |name: &&str| JobState::ALL.into_iter().any(|state| state.is_final() && state.name() == *name);
-        self.states.as_ref().is_some_and(|states| !states.iter().any(is_final))
-    }
-
-    /// Whether this job, and therefore every earlier one, is too old to match.
-    fn is_past(&self, job: &JobRecord) -> bool {
-        self.created_after.is_some_and(|time| job.created_at <= time)
-    }
-
-    fn matches(&self, id: JobId, job: &JobRecord) -> bool {
-        let fact = &job.submitted;
-        let has =
-            |(name, value): &(&str, &str)| fact.labels.iter().any(|(n, v)| (n.as_str(), v.as_str()) == (*name, *value));
-        self.states.as_ref().is_none_or(|states| states.contains(&job.reported_state().name()))
-            && self.kind.is_none_or(|kind| kind == fact.kind)
-            && self.name.is_none_or(|name| fact.name.as_deref() == Some(name))
-            && self.name_prefix.is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
-            && self.key.is_none_or(|key| job.by.key == Some(key))
-            && self.labels.iter().all(has)
-            && self.created_after.is_none_or(|time| job.created_at > time)
-            && self.created_before.is_none_or(|time| job.created_at < time)
-            && self.search.as_ref().is_none_or(|text| is_found(text, id, fact))
-    }
-}
-
-/// Whether `text` is the job's ID, one of its labels (`team=ocean`) or a string value in its spec, or a substring of
-/// its name, kind or a label.
-fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
-    let has = |field: &str| field.to_lowercase().contains(text);
-    let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
-    fact.name.as_deref().is_some_and(has)
-        || has(&fact.kind)
-        || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
-        || id.to_string() == text
-        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
-}
-
-/// Lists jobs, newest first.
-#[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
-    params(JobFilterParams, PageParams),
-    responses((status = 200, body = Page<Job>)), security(("key" = ["jobs:read"])))]
-pub async fn list(request: ApiRequest) -> ApiResult {
-    let project = request.project()?;
-    let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
-    let filter = JobFilter::parse(&request)?;
-    // Search a fixed view so that a long scan does not block the log.
-    let view = request.view().await?.fixed();
-    view.respond(|world| {
-        let shown = |(id, job): (JobId, &JobRecord)| filter.matches(id, job).then(|| (id.0, view.job(id, job, world)));
-        if !paging.descending {
-            let first = JobId(paging.after.map_or(0, |after| after.saturating_add(1)));
-            let jobs = world.jobs.of_project_from(project, first).map(|id| (id, &world.jobs[id]));
-            return Ok(paging.page_of(jobs.filter_map(shown), world.head.events));
-        }
-        let jobs = newest_first(world, project, paging.after.map(JobId), &filter);
-        Ok(paging.page_of(jobs.filter_map(shown), world.head.events))
-    })
-}
-
-/// Iterates over a project's jobs older than `before`, newest first. Most jobs are old and finished, so iteration
-/// stops as soon as no remaining job can match the filter.
-fn newest_first<'w>(
-    world: &'w World,
-    project: ProjectId,
-    before: Option<JobId>,
-    filter: &JobFilter,
-) -> impl Iterator<Item = (JobId, &'w JobRecord)> {
-    let only_open = filter.wants_open() && before.is_none();
-    let mut open_left = if only_open { world.jobs.load(project).open_count } else { u64::MAX };
-    let jobs = world.jobs.of_project_before(project, before.unwrap_or(JobId(u64::MAX)));
-    jobs.map(|id| (id, &world.jobs[id])).map_while(move |(id, job)| {
-        let is_over = open_left == 0 || filter.is_past(job);
-        open_left -= u64::from(!is_over && job.ended.is_none());
-        (!is_over).then_some((id, job))
-    })
-}
-
-/// Counts jobs by state, kind and waiting reason, and totals their cost.
-#[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
-    params(JobFilterParams),
-    responses((status = 200, body = JobSummary)), security(("key" = ["jobs:read"])))]
-pub async fn summary(request: ApiRequest) -> ApiResult {
-    let project = request.project()?;
-    let filter = JobFilter::parse(&request)?;
-    let view = request.view().await?.fixed();
-    view.respond(|world| {
-        let (mut states, mut kinds, mut total, mut spent) = (BTreeMap::new(), BTreeMap::new(), 0u64, Credits(0));
-        let (mut reasons, mut waiting) = (Explainer(world).waiting_reasons(), BTreeMap::new());
-        let jobs = newest_first(world, project, None, &filter);
-        for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job)) {
-            total += 1;
-            spent.0 += job.charged;
-            *states.entry(job.reported_state()).or_insert(0u64) += 1;
-            *kinds.entry(job.submitted.kind.as_str()).or_insert(0u64) += 1;
-            if let Some(reason) = reasons.of(id, job) {
-                let counts: &mut WaitingCounts = waiting.entry(reason).or_default();
-                counts.jobs += 1;
-                counts.shards += job.queued_count();
-            }
-        }
-        Ok(JobSummary {
-            total,
-            by_state: states,
-            by_kind: kinds.into_iter().map(|(kind, count)| (kind.into(), count)).collect(),
-            credits_spent: spent.to_string(),
-            waiting,
-            as_of_index: world.head.events,
-        })
-    })
 }
 
 /// Returns a job, optionally waiting for it to change or finish.
@@ -248,16 +92,18 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
-    let view = request.view().await?;
-    let number = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
+    let view = request.view().await?.with_job(&id)?;
     let mut in_time = true;
     if let Some(wait) = wait {
+        let (number, known) = view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.clone())))?;
         if view.is_past() {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
-        let changed = |w: &World| match wait.since {
-            Some(since) => w.jobs.get(number).is_some_and(|j| Job::last_change(j, w).0 > since),
-            None => is_final(w, number),
+        let changed = |w: &World| match (wait.since, w.jobs.get(number)) {
+            (None, _) => w.jobs.has_ended(number),
+            (Some(since), Some(job)) => Job::last_change(job, w).0 > since,
+            // A retired job changes only if it is recalled.
+            (Some(since), None) => known.ended.is_none() || Job::last_change(&known, w).0 > since,
         };
         in_time = wait.until(&request, changed).await;
         request.recheck_key()?;

@@ -16,6 +16,7 @@ mod events;
 mod explain;
 mod health;
 mod job_changes;
+mod job_list;
 mod jobs;
 mod keys;
 mod ledger;
@@ -27,6 +28,7 @@ mod providers;
 mod pruning;
 mod replay;
 mod result;
+mod retention;
 mod schemas;
 mod shards;
 mod statements;
@@ -62,8 +64,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
     components.schemas.extend(schemas);
     OpenApiRouter::with_openapi(description)
         .routes(routes!(plan::plan))
-        .routes(routes!(jobs::submit, jobs::list))
-        .routes(routes!(jobs::summary))
+        .routes(routes!(jobs::submit, job_list::list))
+        .routes(routes!(job_list::summary))
         .routes(routes!(activity::show))
         .routes(routes!(jobs::show, job_changes::change))
         .routes(routes!(job_changes::cancel))
@@ -117,6 +119,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(cluster::invite))
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::transfer))
+        .routes(routes!(retention::show, retention::change))
         .routes(routes!(diff::show))
         .routes(routes!(log::digest))
         .routes(routes!(log::read))

@@ -18,7 +18,7 @@ use forge_projections::jobs::{JobResult, JobState};
         (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let version = request.parse_parameter("version", str::parse::<u32>)?;
-    let view = request.view().await?;
+    let view = request.view().await?.with_job(&id)?;
     let (index, JobResult { digest, bytes, document, .. }) = view.find(|w| result(w, &request, &id, version))?;
     let body = match document {
         Some(inline) => Body::from(inline.to_vec()),

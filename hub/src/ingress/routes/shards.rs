@@ -24,7 +24,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
     let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
     let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
-    let view = request.view().await?.fixed();
+    let view = request.view().await?.fixed().with_job(&id)?;
     let (job, count, ended, upto) = view
         .find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, job.ended, EventIndex(w.head.events))))?;
     // Without a filter, one extra shard is enough to tell whether there is a next page.
@@ -64,7 +64,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
-    let view = request.view().await?.fixed();
+    let view = request.view().await?.fixed().with_job(&shard.job.to_string())?;
     let (attempts, upto) = attempts_at(&request, &view, shard).await?;
     let shown = view.read(|world| {
         let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
@@ -97,7 +97,7 @@ async fn attempts_at(request: &ApiRequest, view: &View, shard: ShardId) -> Resul
 pub async fn log(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let missing = || Problem::not_found(format!("attempt {n} of shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
-    let view = request.view().await?.fixed();
+    let view = request.view().await?.fixed().with_job(&shard.job.to_string())?;
     let (attempts, upto) = attempts_at(&request, &view, shard).await?;
     let mut attempts = attempts.of(shard.shard);
     let is_open = view.read(|w| w.jobs.get(shard.job).is_some_and(|job| job.ended.is_none()));

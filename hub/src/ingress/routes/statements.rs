@@ -124,7 +124,11 @@ fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiEr
     }
     let sees_all = request.has_scope(Scope::ClusterAdmin) || request.has_scope(Scope::AuditRead);
     let project = request.requested_project()?.or(request.key_project);
-    let is_visible = |world: &World| sees_all || project.is_some_and(|project| belongs(account, project, world));
+    let retired = if let Account::JobEscrow(job) = account { view.retired_job(job)? } else { None };
+    let owner = retired.map(|record| record.job.project());
+    let is_visible = |world: &World| {
+        sees_all || project.is_some_and(|project| owner == Some(project) || belongs(account, project, world))
+    };
     Ok(view.find(|world| if is_visible(world) { Ok(account) } else { Err(missing()) })?)
 }
 

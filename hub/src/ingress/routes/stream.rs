@@ -15,7 +15,7 @@ use forge_projections::export::{self, EventPlace, Exported};
 use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,6 +131,8 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::JobSucceeded(_)
         | Event::JobFailed(_)
         | Event::JobCancelled(_)
+        | Event::JobRetired(_)
+        | Event::RetentionChanged(_)
         | Event::ShardRequeued(_)
         | Event::CreditHeld(_)
         | Event::CreditVoided(_)
@@ -150,27 +152,50 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
 
 impl EventFilter {
     /// Renders a batch's matching events after `after`, omitting the fields that require a replay.
-    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Vec<Exported> {
+    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, ApiError> {
         let takes = |index: EventIndex, event: &Event| {
             let fits = index > after && self.types.as_ref().is_none_or(|t| type_fits(t, event.name()));
             fits && self.job.is_none_or(|job| job_of(index, event) == Some(job))
         };
         if !batch.events().any(|(index, event)| takes(index, event)) {
-            return Vec::new();
+            return Ok(Vec::new());
         }
+        let origin = |index: EventIndex| batch.facts.get((index.0 - batch.first().0) as usize)?.origin.as_ref();
+        let mut of_retired_jobs: BTreeMap<JobId, Vec<(EventIndex, &Event)>> = BTreeMap::new();
+        let mut shown = Vec::new();
         view.read(|world| {
-            let chosen = batch.events().filter(|(index, event)| takes(*index, event));
-            let own = chosen
-                .filter(|(index, event)| self.project.is_none_or(|p| world.project_of(*index, event) == Some(p)))
-                .filter(|(index, event)| self.provider.is_none_or(|p| world.provider_of(*index, event) == Some(p)))
-                .filter(|(_, event)| self.sees_spot_checks || !reveals_spot_check(event, world));
-            let shown = own.map(|(index, event)| {
-                let fact = batch.facts.get((index.0 - batch.first().0) as usize);
-                let place = EventPlace::of(index, batch);
-                export::render(place, fact.and_then(|fact| fact.origin.as_ref()), event, None, world)
+            for (index, event) in batch.events().filter(|(index, event)| takes(*index, event)) {
+                if self.provider.is_some_and(|p| world.provider_of(index, event) != Some(p)) {
+                    continue;
+                }
+                if let Some(job) = job_of(index, event).filter(|job| world.jobs.may_be_retired(*job)) {
+                    of_retired_jobs.entry(job).or_default().push((index, event));
+                } else if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
+                    && (self.sees_spot_checks || !reveals_spot_check(event, world))
+                {
+                    shown.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
+                }
+            }
+        });
+        // Their records are read from disk outside the lock of the state.
+        for (job, events) in of_retired_jobs {
+            let record = view.retired_job(job)?;
+            view.read(|world| {
+                for (index, event) in events {
+                    let (place, by) = (EventPlace::of(index, batch), origin(index));
+                    let project = record.as_ref().map(|record| record.job.project());
+                    if self.project.is_none() || self.project == project.or_else(|| world.project_of(index, event)) {
+                        shown.push(match &record {
+                            Some(record) => export::render_retired(place, by, event, record, world),
+                            None => export::render(place, by, event, None, world),
+                        });
+                    }
+                }
             });
-            shown.filter(|e| self.subject.as_ref().is_none_or(|s| e.subject.as_ref() == Some(s))).collect()
-        })
+        }
+        shown.retain(|e| self.subject.as_ref().is_none_or(|s| e.subject.as_ref() == Some(s)));
+        shown.sort_by_key(|e| e.place.index);
+        Ok(shown)
     }
 
     /// Renders a batch's matching events after `after`.
@@ -184,7 +209,7 @@ impl EventFilter {
         batch: &EventBatch,
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
-        let mut shown = self.without_replay(view, batch, after);
+        let mut shown = self.without_replay(view, batch, after)?;
         // The ledger entries of these events require a replay.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
@@ -383,7 +408,8 @@ impl EventStream {
     }
 
     fn job_has_ended(&self) -> bool {
-        let ended = |job: JobId| self.rest.hub.read(|w| w.jobs.get(job).and_then(|j| j.ended));
+        // If the job cannot be read, neither can its events, which reports the error.
+        let ended = |job: JobId| self.rest.hub.read_jobs(&[job], |w| w.jobs.get(job)?.ended).ok()?;
         self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
     }
 

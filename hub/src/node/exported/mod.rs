@@ -40,8 +40,8 @@ const DESCRIPTORS: u64 = 1024;
 ///
 /// # Errors
 /// Fails if the file is corrupt.
-pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_event::archive::ArchiveError> {
-    let log: Arc<dyn Log> = Arc::new(ExportedLog::open(file)?);
+pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, String)> {
+    let log: Arc<dyn Log> = Arc::new(ExportedLog::open(file).map_err(std::io::Error::other)?);
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let (label, secret) = ("export", clock.random());
@@ -62,6 +62,9 @@ pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_e
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));
+    if committed.read(|world| world.jobs.has_retired_any()) {
+        committed.rebuild_retired(&*log).await?;
+    }
     let hub = Hub::new(log.status().node, log, committed, clock, &Registry, mpsc::channel(1).0, forwarder);
     let budget = Budget::new(WorkMemory::default());
     let services = Services {

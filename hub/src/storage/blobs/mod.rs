@@ -203,8 +203,7 @@ impl BlobStore {
                 (!is_live).then_some("the URL's API key is no longer valid")
             }
             Holder::Agent { agent, lease } => {
-                let has_finished = w.jobs.get(lease.job).is_some_and(|job| job.ended.is_some());
-                (has_finished || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
+                (w.jobs.has_ended(lease.job) || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
             }
         });
         denial.map_or(Ok(grant), Err)

@@ -2,6 +2,7 @@
 
 use super::readings::Readings;
 use crate::handle::Hub;
+use crate::handle::retired::RetiredJobs;
 use forge_event::TrustLevel;
 use forge_projections::AccumulatorUsage;
 use forge_projections::World;
@@ -34,11 +35,15 @@ impl ClusterReadings {
         }
         let kinds = hub.adapters().kinds();
         // Cloning is cheap and lets the log make progress during the scan.
-        let world = hub.read(World::clone);
+        let (world, retired) = (hub.read(World::clone), hub.retired().clone());
         // The task holds the lock even if the caller is cancelled, so scans never overlap.
         let counting = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
-            let readings = Counts::of(&world, &kinds).readings();
+            let mut counts = Counts::of(&world, &kinds);
+            if let Err(error) = counts.add_retired(&world, &retired) {
+                tracing::error!(%error, "failed to count retired jobs");
+            }
+            let readings = counts.readings();
             let pause = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
             *last = Some((Instant::now() + pause, readings.clone()));
             readings
@@ -55,6 +60,7 @@ pub(super) struct Counts {
     /// Number of waiting jobs and of their queued shards, by reason.
     pub queue: BTreeMap<Reason, (u64, u64)>,
     pub agents: BTreeMap<(TrustLevel, AgentState), u64>,
+    retired_jobs: u64,
     slow_agents: u64,
     slots: u64,
     busy_slots: u64,
@@ -66,7 +72,7 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Scans all jobs and agents.
+    /// Scans the agents, and the jobs that have not retired.
     pub fn of(world: &World, kinds: &[&'static str]) -> Counts {
         let mut counts = Counts {
             open_checks: world.verification.spot_checks().count(),
@@ -109,6 +115,15 @@ impl Counts {
             }
         }
         self.jobs.extend(jobs.into_iter().map(|((kind, state), count)| ((kind.to_string(), state), count)));
+    }
+
+    /// Adds the jobs that have retired from `world`, from stored totals.
+    fn add_retired(&mut self, world: &World, retired: &RetiredJobs) -> std::io::Result<()> {
+        for (class, totals) in retired.scan(|reader| reader.totals(world, reader.classes(None)?, 0..u64::MAX))? {
+            *self.jobs.entry((class.kind, class.state)).or_default() += totals.count;
+            self.retired_jobs += totals.count;
+        }
+        Ok(())
     }
 
     fn add_agents(&mut self, world: &World) {
@@ -156,6 +171,7 @@ impl Counts {
         all.add_by("forge_agent_slots", "Number of shard slots on connected agents", ["state"], slots);
         let AccumulatorUsage { accumulator_count, used_bytes, charged_bytes, charged_bytes_max } = self.accumulators;
         let others = [
+            ("forge_jobs_retired", "Number of finished jobs that have moved from memory to disk", self.retired_jobs),
             (
                 "forge_agents_slow",
                 "Number of connected agents at least twice as slow as others in their class",

@@ -171,6 +171,8 @@ pub fn events() -> Vec<Event> {
         JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
         JobFailed { job, code: "attempts-exhausted".into(), detail: "shard j1842.3".into() }.into(),
         JobCancelled { job, reason: None }.into(),
+        JobRetired { job }.into(),
+        RetentionChanged { retire_after: Some(DurationMs(60_000)) }.into(),
         ShardAssigned {
             job,
             agent,

@@ -253,8 +253,7 @@ pub fn open_job<'w>(
 ) -> Result<&'w Job, Rejection> {
     let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
     let job = job.ok_or_else(|| Rejection::not_found(id))?;
-    let Some(ended) = job.ended else { return Ok(job) };
-    Err(Rejection::invalid_transition(action, format!("it already finished at index {ended} ({})", job.state.name())))
+    job.require_open(action).map(|()| job)
 }
 
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {

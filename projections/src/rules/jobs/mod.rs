@@ -4,3 +4,4 @@ pub(super) mod admit;
 pub(super) mod apply;
 pub(super) mod decide;
 pub(super) mod funding;
+pub(super) mod retirement;

@@ -4,7 +4,9 @@ use crate::adapter::Adapters;
 use crate::aggregation::UNSIGNED_COUNT_MAX;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
-use forge_event::limits::{ATTEMPT_LOG_BYTES_MAX, CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX, NAME_BYTES_MAX};
+use forge_event::limits::{
+    ATTEMPT_LOG_BYTES_MAX, CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX, JOB_SHARDS_MAX, NAME_BYTES_MAX,
+};
 use forge_event::*;
 
 /// Maximum total size of one job's checkpoints.
@@ -27,13 +29,16 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
 
 pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
-    let job = world.jobs.get(e.job).ok_or_else(|| Rejection::not_found(e.job))?;
+    // A result for a retired job is recorded and rejected like any other late one, so that its agent's chain goes on.
+    let shard_count = world.jobs.get(e.job).map(|job| job.shard_count);
+    let shard_count = shard_count.or(world.jobs.may_be_retired(e.job).then_some(JOB_SHARDS_MAX));
+    let shard_count = shard_count.ok_or_else(|| Rejection::not_found(e.job))?;
     let (chain, count) = (&world.aggregation.chains()[e.agent], e.shards.count());
     ensure(e.position == chain.position() + 1, || Rejection::internal("result positions must be consecutive"))?;
     ensure(chain.unsigned_count() + count <= UNSIGNED_COUNT_MAX, || Rejection::TooManyUnsigned {
         limit: UNSIGNED_COUNT_MAX,
     })?;
-    let is_valid = e.shards.0.last().is_some_and(|run| u64::from(run.last) < job.shard_count)
+    let is_valid = e.shards.0.last().is_some_and(|run| u64::from(run.last) < shard_count)
         && e.results.iter().all(|run| run.count > 0)
         && e.results.iter().map(|run| u64::from(run.count)).sum::<u64>() == count;
     ensure(is_valid, || Rejection::internal("there must be one result for each shard, and the shards must exist"))?;

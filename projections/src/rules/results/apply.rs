@@ -4,6 +4,7 @@ use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, SIGNATURE_WAIT, UnsignedResult};
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::{add_evidence, advance};
+use crate::rules::jobs::retirement;
 use crate::rules::payments;
 use crate::rules::scheduling::apply::end_without_result;
 use crate::rules::verification::{recall, sampling, spot_checks, trust};
@@ -113,6 +114,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     for paid in results.chunk_by(|a, b| a.accrual == b.accrual) {
         if let Some(accrual) = paid[0].accrual {
             payments::hold_back(world, agent, accrual, paid.len() as u64);
+            retirement::refresh(world, paid[0].lease.job);
         }
     }
 

@@ -3,6 +3,7 @@
 use super::assign::terms;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
+use crate::rules::jobs::retirement;
 use crate::rules::results;
 use crate::rules::verification::trust;
 use crate::scheduler::LeaseEnd;
@@ -54,6 +55,7 @@ pub fn end_without_result(
         }
     }
     world.jobs.advance(job, Progress::Failed, shards.count());
+    retirement::refresh(world, job);
 }
 
 pub fn expired(world: &mut World, e: &LeaseExpired) {

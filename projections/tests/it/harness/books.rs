@@ -17,7 +17,9 @@ impl Books {
     pub fn check(&mut self, event: &Event, meta: &EventMetadata, world: &World) {
         let project = match event {
             Event::CreditForfeited(e) => e.project,
-            _ if event.job().is_some() => meta.project.expect("a job belongs to a project"),
+            _ if event.job().is_some_and(|id| !world.jobs.may_be_retired(id)) => {
+                meta.project.expect("a job belongs to a project")
+            }
             _ => return,
         };
         let (paid, earned) = self.projects.entry(project).or_default();

@@ -374,3 +374,23 @@ impl Hub {
         leases
     }
 }
+
+/// Returns the parts of the state that mention a job.
+pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
+    let parts: [(_, &dyn std::fmt::Debug); 8] = [
+        ("tenants", &world.tenants),
+        ("jobs", &world.jobs),
+        ("scheduler", &world.scheduler),
+        ("result chains", world.aggregation.chains()),
+        ("accumulators", world.aggregation.accumulators()),
+        ("checkpoints", world.aggregation.partial_shards()),
+        ("ledger", &world.ledger),
+        ("verification", &world.verification),
+    ];
+    let id = job.to_string();
+    let high_water_mark = format!("retired_max: Some({id})");
+    let mentions = |text: String| {
+        text.replace(&high_water_mark, "").split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == id)
+    };
+    parts.into_iter().filter(|(_, part)| mentions(format!("{part:?}"))).map(|(name, _)| name).collect()
+}

@@ -447,8 +447,11 @@ proptest! {
     fn leader_follower_snapshot_and_replay_agree_after_any_history(
         batches in proptest::collection::vec(proptest::collection::vec(actions(), 1..4), 1..90),
         cut in 0..90usize,
+        retire_after in proptest::option::of(prop_oneof![Just(0), 0..20_000u64]),
     ) {
         let mut driver = Driver::new();
+        let settings = driver.hub.api_fact(RetentionChanged { retire_after: retire_after.map(DurationMs) });
+        driver.hub.batch(vec![settings]).expect("the delay is in range");
         let mut restored: Option<(usize, World)> = None;
         for (n, actions) in batches.iter().enumerate() {
             if n == cut {
@@ -469,6 +472,17 @@ proptest! {
         // Fire the pending timers.
         driver.hub.advance(600_000, |_| {});
         driver.check();
+        let world = &driver.hub.follower;
+        for (id, job) in world.jobs.iter() {
+            let is_due = job.ended_at.is_some_and(|at| at.after(DurationMs(60_000)) < world.at);
+            prop_assert!(retire_after.is_none() || !is_due, "{} should have retired", id);
+        }
+        if let Some(retired) = driver.jobs.iter().find(|id| world.jobs.may_be_retired(**id)) {
+            // An agent's chain keeps its rejected and voided results until it signs them.
+            let mut traces = crate::harness::traces(world, *retired);
+            traces.retain(|part| *part != "result chains");
+            prop_assert!(traces.is_empty(), "{} is still in {:?}", retired, traces);
+        }
         let archive = driver.hub.archive();
         let report = verify(&archive, &ADAPTERS, Options { recheck: true, ..Options::default() });
         prop_assert_eq!(&report.fault, &None);

@@ -123,6 +123,10 @@ impl Runner {
                 self.hub.api_fact(AgentDrained { agent: self.agents[agent], reason: command.text("reason") })
             }
             ["undrain", agent] => self.hub.api_fact(AgentUndrained { agent: self.agents[agent] }),
+            ["configure", "retirement"] => {
+                let retire_after = command.text("after").map(|text| DurationMs(milliseconds(&text)));
+                self.hub.api_fact(RetentionChanged { retire_after })
+            }
             ["configure", "verification"] => {
                 let named =
                     VerificationSetting::ALL.into_iter().filter(|setting| command.text(setting.name()).is_some());

@@ -64,6 +64,7 @@ impl Runner {
                 format!("{} to {agent} until {}s, attempt {attempt}{role}", shards(), seconds(&text("deadline")))
             }
             "shard.requeued" => format!("{} after attempt {attempt}: {}", shards(), text("reason")),
+            "job.retired" => self.name_of(&text("job")),
             "shard.skipped" => shards(),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
             "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
@@ -123,6 +124,9 @@ impl Runner {
                     job.folded_count,
                     Credits(job.charged)
                 )
+            }
+            ["traces", "of", name] => {
+                format!("{name} is mentioned in {:?}", crate::harness::traces(world, self.jobs[name]))
             }
             ["agent", name] => {
                 let id = self.agents[name];

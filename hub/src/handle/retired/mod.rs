@@ -1,0 +1,334 @@
+//! The projection of retired jobs: a redb database that every node builds from the log.
+//!
+//! The fold only queues changes, and a thread writes them once a second, so the log never waits for this disk. Readers
+//! see queued changes too.
+//!
+//! The projection records its position in the log, and skips batches that it already has. It may therefore be ahead of
+//! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
+
+mod reader;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+pub use reader::{Class, Ids, Reader, Totals, merge};
+
+use forge_event::{Digest, Head, JobId};
+use forge_projections::{RetiredChange, RetiredJob, World};
+use redb::backends::InMemoryBackend;
+use redb::{Database, DatabaseError, StorageError};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tracing::{error, info};
+
+/// Name of the database file within the data directory.
+pub const FILE: &str = "jobs.redb";
+/// Size of redb's page cache.
+const PAGE_CACHE_BYTES: usize = 8 << 20;
+/// Time between writes of the queued changes.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// Once this many changes are queued, the fold writes them itself. That slows the log down to the speed of the disk.
+const QUEUED_MAX: usize = 32_768;
+
+/// The last batch that a projection includes.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+struct Position {
+    cluster: Digest,
+    head: Head,
+}
+
+/// The changes that are not durable yet.
+#[derive(Clone, Debug, Default)]
+struct Queue {
+    /// The position after these changes.
+    position: Position,
+    /// Oldest first, each with the last event of its batch.
+    changes: VecDeque<(u64, RetiredChange)>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// `None` if the database is in memory.
+    path: Option<PathBuf>,
+    /// Opened on demand, because redb has to be reopened after an I/O error such as a full disk.
+    database: Mutex<Option<Arc<Database>>>,
+    /// Held during a write, so that the stored position never goes back.
+    writing: Mutex<()>,
+    queue: Mutex<Queue>,
+}
+
+/// A node's retired jobs. Cheap to clone. The default is an empty projection in memory.
+///
+/// Methods that return an [`io::Result`] may block, and fail if the database is corrupt or cannot be read or written.
+#[derive(Clone, Debug, Default)]
+pub struct RetiredJobs(Arc<Shared>);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Turns a panic into an error, because redb panics on some corrupt pages.
+fn guarded<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(tables::corrupt("a page is malformed")))
+}
+
+fn builder() -> redb::Builder {
+    let mut builder = Database::builder();
+    builder.set_cache_size(PAGE_CACHE_BYTES);
+    builder
+}
+
+fn open_error(path: &Path, error: DatabaseError) -> io::Error {
+    match error {
+        DatabaseError::DatabaseAlreadyOpen => {
+            let text = format!("{} is in use: another process is running a node in this directory", path.display());
+            io::Error::new(ErrorKind::ResourceBusy, text)
+        }
+        DatabaseError::Storage(StorageError::Io(error)) if error.kind() != ErrorKind::UnexpectedEof => {
+            io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+        }
+        other => tables::corrupt(other),
+    }
+}
+
+impl RetiredJobs {
+    /// Opens the projection in a data directory. If it is missing or corrupt, an empty one takes its place, which
+    /// [`CommittedWorld::rebuild_retired`](super::committed::CommittedWorld::rebuild_retired) then fills.
+    ///
+    /// # Errors
+    /// `ResourceBusy` if another process has it open, or any other I/O error.
+    pub fn open(dir: &Path) -> io::Result<RetiredJobs> {
+        let path = dir.join(FILE);
+        let open = || {
+            let database = builder().create(&path).map_err(|error| open_error(&path, error))?;
+            Ok((tables::prepare(&database)?, database))
+        };
+        let (position, database) = match guarded(open) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                let aside = path.with_extension("corrupt");
+                error!(%error, moved_to = %aside.display(), "the database of retired jobs is corrupt");
+                std::fs::rename(&path, aside)?;
+                open()?
+            }
+            opened => opened?,
+        };
+        forge_log::files::sync_folder(dir)?;
+        let shared = Arc::new(Shared {
+            path: Some(path),
+            database: Mutex::new(Some(Arc::new(database))),
+            writing: Mutex::default(),
+            queue: Mutex::new(Queue { position, changes: VecDeque::new() }),
+        });
+        let weak = Arc::downgrade(&shared);
+        std::thread::Builder::new().name("forge-retired".into()).spawn(move || write_regularly(&weak))?;
+        Ok(RetiredJobs(shared))
+    }
+
+    /// Returns the projection as a node would find it after a crash, without the changes that were only queued.
+    ///
+    /// # Errors
+    /// See [`RetiredJobs`].
+    pub fn after_crash(&self) -> io::Result<RetiredJobs> {
+        let database = lock(&self.0.database).clone();
+        let position = database.as_deref().map(tables::position).transpose()?.unwrap_or_default();
+        Ok(RetiredJobs(Arc::new(Shared {
+            path: self.0.path.clone(),
+            database: Mutex::new(database),
+            writing: Mutex::default(),
+            queue: Mutex::new(Queue { position, changes: VecDeque::new() }),
+        })))
+    }
+
+    fn database(&self) -> io::Result<Arc<Database>> {
+        let mut slot = lock(&self.0.database);
+        if let Some(database) = &*slot {
+            return Ok(database.clone());
+        }
+        let database = match &self.0.path {
+            // An empty database must not take the place of one that has disappeared.
+            Some(path) => builder().open(path).map_err(|error| open_error(path, error))?,
+            None => builder().create_with_backend(InMemoryBackend::new()).map_err(io::Error::other)?,
+        };
+        tables::prepare(&database)?;
+        Ok(slot.insert(Arc::new(database)).clone())
+    }
+
+    /// Returns a retired job, whenever it retired. This is a point lookup that never waits for a write.
+    ///
+    /// # Errors
+    /// See [`RetiredJobs`].
+    pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
+        let concerns = |change: &&RetiredChange| match change {
+            RetiredChange::Add(record) => record.id == id,
+            RetiredChange::RemoveJob(job) => *job == id,
+            RetiredChange::RemoveProject(_) => true,
+        };
+        // A change leaves the queue only after it is in the database, so this order misses none.
+        let queued: Vec<_> =
+            lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
+        let stored = guarded(|| Reader::new(&*self.database()?)?.get(id))?;
+        Ok(queued.into_iter().fold(stored, |found, change| match change {
+            RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
+            RetiredChange::RemoveJob(_) => None,
+            RetiredChange::RemoveProject(project) => found.filter(|record| record.job.project() != project),
+        }))
+    }
+
+    /// Puts those of the jobs `ids` that have retired from `world` back into it. See [`World::reinstate`].
+    ///
+    /// # Errors
+    /// See [`RetiredJobs`].
+    pub fn reinstate(&self, world: &mut World, ids: &[JobId]) -> io::Result<()> {
+        for id in ids {
+            if world.jobs.may_be_retired(*id)
+                && let Some(record) = self.get(*id)?
+            {
+                world.reinstate(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a query on a consistent view of all retired jobs. It may wait for a write, so call it on a blocking thread.
+    ///
+    /// The view includes every job that has retired from a state that was read before this call.
+    ///
+    /// # Errors
+    /// Any error from `query`, or see [`RetiredJobs`].
+    pub fn scan<T>(&self, query: impl FnOnce(&Reader) -> io::Result<T>) -> io::Result<T> {
+        if self.queued_count() > 0 {
+            self.write(false)?;
+        }
+        guarded(|| query(&Reader::new(&*self.database()?)?))
+    }
+
+    /// Returns the number of events that the projection includes.
+    pub(super) fn event_count(&self) -> u64 {
+        lock(&self.0.queue).position.head.events
+    }
+
+    fn queued_count(&self) -> usize {
+        lock(&self.0.queue).changes.len()
+    }
+
+    /// Queues the changes of the batch that took `world` from `before` to its head, without any I/O. The batch is
+    /// skipped if the projection already has it, or is too far behind and has to be rebuilt.
+    ///
+    /// # Errors
+    /// `InvalidData` if the projection was built from a different log.
+    pub(super) fn record(&self, before: Head, world: &World) -> io::Result<()> {
+        let mut queue = lock(&self.0.queue);
+        let Position { cluster, head } = queue.position;
+        let ends_here =
+            head.events == world.head.events || (before.events + 1..world.head.events).contains(&head.events);
+        if (head.events > 0 && cluster != world.genesis) || (ends_here && head != world.head) {
+            let text = format!("{FILE} was built from a different log; delete it, and the node will rebuild it");
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        if head.events == before.events {
+            queue.position = Position { cluster: world.genesis, head: world.head };
+            queue.changes.extend(world.retired_changes().iter().map(|change| (world.head.events, change.clone())));
+        }
+        Ok(())
+    }
+
+    /// Adopts a state that was loaded instead of folded. If no job has ever retired, there is nothing to rebuild.
+    ///
+    /// # Errors
+    /// As for [`RetiredJobs::record`].
+    pub(super) fn adopt(&self, world: &World) -> io::Result<()> {
+        let own = lock(&self.0.queue).position.head;
+        let is_irrelevant = !world.jobs.has_retired_any() && own.events < world.head.events;
+        // A state that was loaded has no changes, so this only checks or advances the position.
+        self.record(if is_irrelevant { own } else { world.head }, world)
+    }
+
+    /// Writes the queued changes if there are too many of them.
+    pub(super) fn relieve(&self) -> io::Result<()> {
+        if self.queued_count() >= QUEUED_MAX { self.write(true) } else { Ok(()) }
+    }
+
+    /// Makes the projection durable up to `head` at least.
+    pub(super) fn sync(&self, head: Head) -> io::Result<()> {
+        if self.event_count() < head.events {
+            return Err(io::Error::other(format!("{FILE} is behind the log and has not been rebuilt yet")));
+        }
+        self.write(true)
+    }
+
+    /// Writes the queued changes. Unless the write `is_durable`, they stay queued, since an I/O error would undo it.
+    fn write(&self, is_durable: bool) -> io::Result<()> {
+        let is_durable = is_durable || self.0.path.is_none();
+        let _writing = lock(&self.0.writing);
+        let Queue { position, changes } = lock(&self.0.queue).clone();
+        self.change(|database| tables::write(database, position, &changes, is_durable))?;
+        if is_durable {
+            lock(&self.0.queue).changes.drain(..changes.len());
+        }
+        Ok(())
+    }
+
+    /// Runs a write transaction. After a failure, the file is closed so that the next access reopens it.
+    fn change<T>(&self, write: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
+        guarded(|| write(&*self.database()?)).inspect_err(|_| self.release())
+    }
+
+    fn release(&self) {
+        if self.0.path.is_some() {
+            lock(&self.0.database).take();
+        }
+    }
+
+    /// Writes what is queued, and unlocks the file.
+    pub(super) fn close(&self) {
+        if self.0.path.is_some()
+            && self.queued_count() > 0
+            && let Err(error) = self.write(true)
+        {
+            error!(%error, "failed to write retired jobs; they will be recovered from the log at the next start");
+        }
+        self.release();
+    }
+
+    /// Writes a dump that includes at least the events up to `head`.
+    pub(super) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
+        self.sync(head)?;
+        guarded(|| tables::export(&*self.database()?, out))
+    }
+
+    /// Replaces the contents with a dump, unless they are at least as new.
+    pub(super) fn import(&self, dump: &mut dyn Read) -> io::Result<()> {
+        let _writing = lock(&self.0.writing);
+        let position = self.change(|database| tables::import(database, dump))?;
+        let mut queue = lock(&self.0.queue);
+        queue.changes.retain(|(events, _)| *events > position.head.events);
+        if position.head.events > queue.position.head.events {
+            queue.position = position;
+        }
+        Ok(())
+    }
+}
+
+/// Writes queued changes until the projection is dropped. Failed writes are retried, since the disk may only be full.
+fn write_regularly(shared: &Weak<Shared>) {
+    let mut is_failing = false;
+    loop {
+        std::thread::sleep(WRITE_INTERVAL);
+        let Some(jobs) = shared.upgrade().map(RetiredJobs) else { return };
+        if jobs.queued_count() == 0 {
+            continue;
+        }
+        let written = jobs.write(true);
+        match &written {
+            Err(error) if !is_failing => error!(%error, "failed to write retired jobs; keeping them in memory"),
+            Ok(()) if is_failing => info!("writing retired jobs again"),
+            _ => {}
+        }
+        is_failing = written.is_err();
+    }
+}

@@ -1,0 +1,167 @@
+//! Queries over retired jobs. None of them reads more than it returns, apart from a bounded number of index entries.
+
+use super::tables::{BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure};
+use forge_event::{Credits, JobId, ProjectId, Timestamp};
+use forge_projections::jobs::JobState;
+use forge_projections::{RetiredJob, World};
+use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
+use std::collections::BTreeMap;
+use std::io;
+use std::iter::Peekable;
+use std::ops::Range;
+
+/// A sequence of job ids, in ascending or descending order.
+pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
+
+/// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Class {
+    pub project: ProjectId,
+    pub kind: String,
+    pub state: JobState,
+}
+
+impl Class {
+    fn key(&self, number: u64) -> (u64, &str, u8, u64) {
+        (self.project.0, &self.kind, self.state as u8, number)
+    }
+}
+
+/// A number of jobs and their cost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Totals {
+    pub count: u64,
+    pub charged: Credits,
+}
+
+/// A consistent view of the projection. It may be ahead of any given state. All methods block, and fail if the database
+/// is corrupt or cannot be read.
+pub struct Reader {
+    transaction: ReadTransaction,
+    jobs: ReadOnlyTable<u64, &'static [u8]>,
+}
+
+impl Reader {
+    pub(super) fn new(database: &Database) -> io::Result<Reader> {
+        let transaction = database.begin_read().map_err(failure)?;
+        Ok(Reader { jobs: transaction.open_table(JOBS).map_err(failure)?, transaction })
+    }
+
+    pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
+        self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
+    }
+
+    /// Returns the classes that have jobs, of one project or of all.
+    pub fn classes(&self, project: Option<ProjectId>) -> io::Result<Vec<Class>> {
+        let (first, end) = project.map_or((0, u64::MAX), |project| (project.0, project.0 + 1));
+        let table = self.transaction.open_table(CLASSES).map_err(failure)?;
+        let entries = table.range((first, "", 0, 0)..(end, "", 0, 0)).map_err(failure)?;
+        let classes = entries.map(|entry| {
+            let (key, _) = entry.map_err(failure)?;
+            let (project, kind, state, _) = key.value();
+            let state = JobState::ALL.into_iter().find(|known| *known as u8 == state);
+            let state = state.ok_or_else(|| corrupt("unknown job state"))?;
+            Ok(Class { project: ProjectId(project), kind: kind.into(), state })
+        });
+        classes.collect()
+    }
+
+    /// Returns, for each class, the ids of its jobs within `ids`. [`merge`] combines them.
+    pub fn ids(&self, classes: &[Class], ids: Range<u64>, descending: bool) -> io::Result<Vec<Ids<'static>>> {
+        let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
+        let of_class = |class: &Class| -> io::Result<Ids<'static>> {
+            let entries = table.range(class.key(ids.start)..class.key(ids.end)).map_err(failure)?;
+            let found = entries.map(|entry| entry.map(|(key, _)| JobId(key.value().3)).map_err(failure));
+            Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
+        };
+        classes.iter().filter(|_| !ids.is_empty()).map(of_class).collect()
+    }
+
+    /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.
+    pub fn first_id_since(&self, time: Timestamp) -> io::Result<u64> {
+        let last = self.jobs.last().map_err(failure)?.map_or(0, |(id, _)| id.value());
+        let (mut low, mut high) = (0, last + 1);
+        while low < high {
+            let middle = u64::midpoint(low, high);
+            let next = self.jobs.range(middle..).map_err(failure)?.next().transpose().map_err(failure)?;
+            match next.map(|(_, bytes)| decode::<RetiredJob>(bytes.value())).transpose()? {
+                Some(record) if record.job.created_at < time => low = record.id.0 + 1,
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Returns the totals of the jobs within `ids` that have retired from `world`, for each of `classes` that has any.
+    pub fn totals(&self, world: &World, classes: Vec<Class>, ids: Range<u64>) -> io::Result<BTreeMap<Class, Totals>> {
+        let ids = ids.start..ids.end.min(world.head.events + 1);
+        let mut totals = BTreeMap::new();
+        for class in classes {
+            let (count, charged) = match ids.start {
+                0 => {
+                    let (all, later) = (self.sum(CLASSES, &class, 0..1)?, self.sum_ids(&class, ids.end..u64::MAX)?);
+                    (all.0 - later.0, all.1 - later.1)
+                }
+                _ => self.sum_ids(&class, ids.clone())?,
+            };
+            totals.insert(class, Totals { count, charged: Credits(charged) });
+        }
+        // Some of the state's own jobs may have retired since.
+        for (id, job) in world.jobs.iter().filter(|(id, _)| ids.contains(&id.0)) {
+            let Some(RetiredJob { job: ended, .. }) = self.get(id)? else { continue };
+            let class = Class { project: job.project(), kind: job.submitted.kind.clone(), state: ended.state };
+            if let Some(Totals { count, charged }) = totals.get_mut(&class) {
+                (*count, charged.0) = (*count - 1, charged.0 - ended.charged);
+            }
+        }
+        totals.retain(|_, totals| totals.count > 0);
+        Ok(totals)
+    }
+
+    /// Adds up a class's jobs within `ids`: whole buckets at once, and the jobs at either end one by one.
+    fn sum_ids(&self, class: &Class, ids: Range<u64>) -> io::Result<Sums> {
+        let buckets = ids.start.div_ceil(BUCKET_IDS)..ids.end / BUCKET_IDS;
+        if buckets.is_empty() {
+            return self.sum(BY_CLASS, class, ids);
+        }
+        let before = self.sum(BY_CLASS, class, ids.start..buckets.start * BUCKET_IDS)?;
+        let after = self.sum(BY_CLASS, class, buckets.end * BUCKET_IDS..ids.end)?;
+        let whole = self.sum(BUCKETS, class, buckets)?;
+        Ok((before.0 + whole.0 + after.0, before.1 + whole.1 + after.1))
+    }
+
+    fn sum(&self, table: TableDefinition<ClassKey, Sums>, class: &Class, numbers: Range<u64>) -> io::Result<Sums> {
+        if numbers.is_empty() {
+            return Ok((0, 0));
+        }
+        let table = self.transaction.open_table(table).map_err(failure)?;
+        let mut entries = table.range(class.key(numbers.start)..class.key(numbers.end)).map_err(failure)?;
+        entries.try_fold((0, 0), |total: Sums, entry| {
+            let (count, charged) = entry.map_err(failure)?.1.value();
+            Ok((total.0 + count, total.1 + charged))
+        })
+    }
+
+    /// Returns up to `limit` of a project's jobs that ended at or before `time`, in the order in which they ended.
+    pub fn ended_by(&self, project: ProjectId, time: Timestamp, limit: usize) -> io::Result<Vec<JobId>> {
+        let table = self.transaction.open_table(BY_END).map_err(failure)?;
+        let entries = table.range((project.0, 0, 0)..=(project.0, time.0, u64::MAX)).map_err(failure)?;
+        entries.take(limit).map(|entry| entry.map(|(key, _)| JobId(key.value().2)).map_err(failure)).collect()
+    }
+}
+
+/// Merges sequences that are all in the same order into one without duplicates. Errors are passed on at once.
+pub fn merge(sequences: Vec<Ids<'_>>, descending: bool) -> impl Iterator<Item = io::Result<JobId>> {
+    let mut sequences: Vec<Peekable<Ids<'_>>> = sequences.into_iter().map(Iterator::peekable).collect();
+    std::iter::from_fn(move || {
+        if let Some(error) = sequences.iter_mut().find_map(|ids| ids.next_if(Result::is_err)) {
+            return Some(error);
+        }
+        let heads = sequences.iter_mut().filter_map(|ids| ids.peek()?.as_ref().ok().copied());
+        let next = if descending { heads.max() } else { heads.min() }?;
+        for ids in &mut sequences {
+            ids.next_if(|id| id.as_ref().is_ok_and(|id| *id == next));
+        }
+        Some(Ok(next))
+    })
+}

@@ -1,0 +1,243 @@
+//! The tables of the projection, the transactions that change them, and its dump.
+//!
+//! Only [`JOBS`] and the position are primary. A dump is a sequence of frames: the position, each job in ascending
+//! order, and an empty one. Importing it rebuilds the other tables.
+
+use super::{FILE, Position};
+use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
+use forge_projections::{RetiredChange, RetiredJob};
+use redb::{
+    Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+
+/// The version of each frame. Increment it when the encoding of [`RetiredJob`] or a table changes.
+const VERSION: u8 = 1;
+/// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
+pub const BUCKET_IDS: u64 = 1 << 16;
+/// The number of jobs that are collected at a time when a project is removed.
+const REMOVED_JOBS_MAX: usize = 4096;
+
+/// A project, a kind, a state and a number.
+pub type ClassKey = (u64, &'static str, u8, u64);
+/// A number of jobs, and the micro-credits that they were charged.
+pub type Sums = (u64, u128);
+
+const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
+/// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
+pub const JOBS: TableDefinition<u64, &[u8]> = TableDefinition::new("jobs");
+/// Each job by its class and id.
+pub const BY_CLASS: TableDefinition<ClassKey, Sums> = TableDefinition::new("by_class");
+/// The sums of each class for every [`BUCKET_IDS`] ids.
+pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("buckets");
+/// The sums of each class. The number in the key is 0.
+pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
+/// Each job's project, end time and id.
+pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
+
+pub fn corrupt(reason: impl std::fmt::Display) -> io::Error {
+    let fix = "stop the node and delete the file to have it rebuilt from the log";
+    io::Error::new(io::ErrorKind::InvalidData, format!("{FILE} is corrupt ({reason}); {fix}"))
+}
+
+/// Converts any of redb's errors.
+pub fn failure(error: impl Into<redb::Error>) -> io::Error {
+    match error.into() {
+        redb::Error::Io(error) => io::Error::new(error.kind(), format!("{FILE}: {error}")),
+        redb::Error::Corrupted(reason) => corrupt(reason),
+        other => io::Error::other(format!("{FILE}: {other}")),
+    }
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    frame(VERSION, &postcard::to_stdvec(value).expect("postcard can encode every record"))
+}
+
+/// Checks a frame and returns its payload.
+fn payload(bytes: &[u8]) -> Result<&[u8], String> {
+    match unframe(bytes, usize::MAX).map_err(|error| error.to_string())? {
+        (VERSION, payload, _) => Ok(payload),
+        (other, ..) => Err(format!("format version {other}, but this build supports version {VERSION}")),
+    }
+}
+
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    postcard::from_bytes(payload(bytes)?).map_err(|error| error.to_string())
+}
+
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    parse(bytes).map_err(corrupt)
+}
+
+/// Creates the tables if the database is new, and returns its position.
+pub fn prepare(database: &Database) -> io::Result<Position> {
+    let is_new =
+        matches!(database.begin_read().map_err(failure)?.open_table(POSITION), Err(TableError::TableDoesNotExist(_)));
+    if is_new {
+        write(database, Position::default(), &VecDeque::new(), true)?;
+    }
+    position(database)
+}
+
+pub fn position(database: &Database) -> io::Result<Position> {
+    position_in(&database.begin_read().map_err(failure)?.open_table(POSITION).map_err(failure)?)
+}
+
+fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Position> {
+    table.get(()).map_err(failure)?.map_or(Ok(Position::default()), |bytes| decode(bytes.value()))
+}
+
+fn begin(database: &Database, is_durable: bool) -> io::Result<(WriteTransaction, Position)> {
+    let mut transaction = database.begin_write().map_err(failure)?;
+    match is_durable {
+        // Otherwise opening the file after a crash would read all of it.
+        true => transaction.set_quick_repair(true),
+        false => transaction.set_durability(Durability::None).map_err(failure)?,
+    }
+    let stored = position_in(&transaction.open_table(POSITION).map_err(failure)?)?;
+    Ok((transaction, stored))
+}
+
+fn commit(transaction: WriteTransaction, position: Position) -> io::Result<()> {
+    transaction.open_table(POSITION).map_err(failure)?.insert((), encode(&position).as_slice()).map_err(failure)?;
+    transaction.commit().map_err(failure)
+}
+
+/// Applies those of `changes` that the database does not have yet, which brings it to `position`.
+pub fn write(
+    database: &Database,
+    position: Position,
+    changes: &VecDeque<(u64, RetiredChange)>,
+    is_durable: bool,
+) -> io::Result<()> {
+    let (transaction, stored) = begin(database, is_durable)?;
+    let mut tables = Tables::open(&transaction)?;
+    for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
+        match change {
+            RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,
+            RetiredChange::RemoveJob(job) => tables.remove(job.0)?,
+            RetiredChange::RemoveProject(project) => tables.remove_project(project.0)?,
+        }
+    }
+    drop(tables);
+    commit(transaction, position)
+}
+
+pub fn export(database: &Database, out: &mut dyn Write) -> io::Result<()> {
+    let transaction = database.begin_read().map_err(failure)?;
+    out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
+    let jobs = transaction.open_table(JOBS).map_err(failure)?;
+    for entry in jobs.iter().map_err(failure)? {
+        let (_, bytes) = entry.map_err(failure)?;
+        payload(bytes.value()).map_err(corrupt)?;
+        out.write_all(bytes.value())?;
+    }
+    out.write_all(&frame(VERSION, &[]))
+}
+
+/// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
+pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
+    let malformed =
+        |reason| io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"));
+    let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
+    let (transaction, stored) = begin(database, true)?;
+    if stored.cluster == position.cluster && stored.head.events >= position.head.events {
+        io::copy(dump, &mut io::sink())?;
+        return commit(transaction, stored).map(|()| stored);
+    }
+    transaction.delete_table(JOBS).map_err(failure)?;
+    transaction.delete_table(BY_END).map_err(failure)?;
+    for table in [BY_CLASS, BUCKETS, CLASSES] {
+        transaction.delete_table(table).map_err(failure)?;
+    }
+    let mut tables = Tables::open(&transaction)?;
+    loop {
+        let bytes = read_frame(dump)?;
+        if payload(&bytes).map_err(malformed)?.is_empty() {
+            break;
+        }
+        tables.add(&parse(&bytes).map_err(malformed)?, &bytes)?;
+    }
+    drop(tables);
+    commit(transaction, position).map(|()| position)
+}
+
+/// Reads one frame without checking it.
+fn read_frame(dump: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; FRAME_HEADER_BYTES];
+    dump.read_exact(&mut bytes)?;
+    let length = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
+    dump.take(length.into()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// The tables within a write transaction.
+struct Tables<'t> {
+    jobs: Table<'t, u64, &'static [u8]>,
+    by_class: Table<'t, ClassKey, Sums>,
+    buckets: Table<'t, ClassKey, Sums>,
+    classes: Table<'t, ClassKey, Sums>,
+    by_end: Table<'t, (u64, u64, u64), ()>,
+}
+
+impl<'t> Tables<'t> {
+    fn open(transaction: &'t WriteTransaction) -> io::Result<Tables<'t>> {
+        Ok(Tables {
+            jobs: transaction.open_table(JOBS).map_err(failure)?,
+            by_class: transaction.open_table(BY_CLASS).map_err(failure)?,
+            buckets: transaction.open_table(BUCKETS).map_err(failure)?,
+            classes: transaction.open_table(CLASSES).map_err(failure)?,
+            by_end: transaction.open_table(BY_END).map_err(failure)?,
+        })
+    }
+
+    fn add(&mut self, record: &RetiredJob, encoded: &[u8]) -> io::Result<()> {
+        self.jobs.insert(record.id.0, encoded).map_err(failure)?;
+        self.by_end.insert(end_key(record), ()).map_err(failure)?;
+        self.adjust_sums(record, |(count, charged)| (count + 1, charged + record.job.charged))
+    }
+
+    fn remove(&mut self, id: u64) -> io::Result<()> {
+        let removed = self.jobs.remove(id).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
+        let Some(record) = removed.transpose()? else { return Ok(()) };
+        self.by_end.remove(end_key(&record)).map_err(failure)?;
+        self.adjust_sums(&record, |(count, charged)| (count - 1, charged - record.job.charged))
+    }
+
+    fn remove_project(&mut self, project: u64) -> io::Result<()> {
+        loop {
+            let entries = self.by_end.range((project, 0, 0)..(project + 1, 0, 0)).map_err(failure)?;
+            let keys = entries.take(REMOVED_JOBS_MAX).map(|entry| entry.map(|(key, _)| key.value()));
+            let keys = keys.collect::<Result<Vec<_>, _>>().map_err(failure)?;
+            if keys.is_empty() {
+                return Ok(());
+            }
+            for key @ (_, _, id) in keys {
+                self.by_end.remove(key).map_err(failure)?;
+                self.remove(id)?;
+            }
+        }
+    }
+
+    /// Changes the three sums that a job is part of. A sum of no jobs is not stored.
+    fn adjust_sums(
+        &mut self,
+        RetiredJob { id, job, .. }: &RetiredJob,
+        change: impl Fn(Sums) -> Sums,
+    ) -> io::Result<()> {
+        let tables = [(&mut self.by_class, id.0), (&mut self.buckets, id.0 / BUCKET_IDS), (&mut self.classes, 0)];
+        for (table, number) in tables {
+            let key = (job.project().0, job.submitted.kind.as_str(), job.state as u8, number);
+            let sums = change(table.get(key).map_err(failure)?.map_or((0, 0), |sums| sums.value()));
+            if sums.0 == 0 { table.remove(key) } else { table.insert(key, sums) }.map_err(failure)?;
+        }
+        Ok(())
+    }
+}
+
+fn end_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, u64, u64) {
+    (job.project().0, job.ended_at.unwrap_or_default().0, id.0)
+}

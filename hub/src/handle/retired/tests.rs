@@ -1,0 +1,114 @@
+//! Tests of the projection of retired jobs.
+
+use super::tables::BUCKET_IDS;
+use super::*;
+use forge_event::{EventIndex, JobSubmitted, ProjectId, Timestamp};
+use forge_projections::jobs::{Job, JobState};
+
+/// Returns a job that cost `id` micro-credits. Every third one failed, and later ones ended earlier.
+fn job(id: u64, project: u64) -> RetiredChange {
+    let mut job = Job::default();
+    job.submitted = Arc::new(JobSubmitted { project: ProjectId(project), kind: "null".into(), ..Default::default() });
+    job.state = if id.is_multiple_of(3) { JobState::Failed } else { JobState::Succeeded };
+    (job.created_at, job.ended_at, job.charged) = (Timestamp(id), Some(Timestamp(u64::from(u32::MAX) - id)), id.into());
+    RetiredChange::Add(Arc::new(RetiredJob { id: JobId(id), retired: EventIndex(id), job, checks: Default::default() }))
+}
+
+/// Queues a batch of one event.
+fn queue(jobs: &RetiredJobs, changes: impl IntoIterator<Item = RetiredChange>) {
+    let mut queue = lock(&jobs.0.queue);
+    queue.position.head.events += 1;
+    let events = queue.position.head.events;
+    queue.changes.extend(changes.into_iter().map(|change| (events, change)));
+}
+
+fn ids(jobs: &RetiredJobs, project: Option<u64>) -> Vec<u64> {
+    let all = |reader: &Reader| {
+        let classes = reader.classes(project.map(ProjectId))?;
+        merge(reader.ids(&classes, 0..u64::MAX, false)?, false).map(|id| Ok(id?.0)).collect()
+    };
+    jobs.scan(all).expect("read")
+}
+
+fn dump(jobs: &RetiredJobs) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    jobs.export(Head::default(), &mut bytes).expect("export");
+    bytes
+}
+
+#[test]
+fn totals_of_any_range_match_its_jobs() {
+    let (jobs, all) = (RetiredJobs::default(), (1..40).map(|n| n * BUCKET_IDS / 8 + n % 2));
+    queue(&jobs, all.clone().map(|id| job(id, 1)).chain([job(5, 2)]));
+    let bounds = [0, 1, BUCKET_IDS - 1, BUCKET_IDS, BUCKET_IDS + 1, 3 * BUCKET_IDS + 9_000, 9 * BUCKET_IDS];
+    for (first, last) in bounds.into_iter().flat_map(|first| bounds.map(|last| (first, last))) {
+        let mut world = World::default();
+        world.head.events = last;
+        let totals = |reader: &Reader| reader.totals(&world, reader.classes(Some(ProjectId(1)))?, first..u64::MAX);
+        let totals = jobs.scan(totals).expect("read");
+        let found = totals.values().fold((0, 0), |sum, one| (sum.0 + one.count, sum.1 + one.charged.0));
+        let wanted = all.clone().filter(|id| (first..=last).contains(id));
+        assert_eq!(found, (wanted.clone().count() as u64, wanted.map(u128::from).sum()), "{first}..={last}");
+    }
+    let first = jobs.scan(|reader| reader.first_id_since(Timestamp(BUCKET_IDS))).expect("read");
+    assert_eq!(all.clone().find(|id| *id >= first), Some(BUCKET_IDS));
+}
+
+#[test]
+fn removals_are_visible_at_once_and_leave_nothing_behind() {
+    let jobs = RetiredJobs::default();
+    queue(&jobs, [job(1, 7), job(2, 7), job(3, 8), job(4, 7)]);
+    let by_end = jobs.scan(|reader| reader.ended_by(ProjectId(7), Timestamp(u64::from(u32::MAX) - 2), 9));
+    assert_eq!(by_end.expect("read"), [JobId(4), JobId(2)]);
+    queue(&jobs, [job(5, 7), RetiredChange::RemoveJob(JobId(2)), RetiredChange::RemoveProject(ProjectId(8))]);
+    let found: Vec<u64> = (1..=5).filter(|id| jobs.get(JobId(*id)).expect("read").is_some()).collect();
+    assert_eq!((found, ids(&jobs, None)), (vec![1, 4, 5], vec![1, 4, 5]));
+    assert_eq!(jobs.scan(|reader| reader.classes(Some(ProjectId(8)))).expect("read"), []);
+}
+
+#[test]
+fn changes_are_applied_once_however_often_they_are_written() {
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let jobs = RetiredJobs::open(dir.path()).expect("open");
+    queue(&jobs, [job(1, 7)]);
+    assert_eq!((ids(&jobs, Some(7)), ids(&jobs, Some(7))), (vec![1], vec![1]));
+    assert_eq!(RetiredJobs::open(dir.path()).expect_err("it is locked").kind(), ErrorKind::ResourceBusy);
+    jobs.close();
+    let jobs = RetiredJobs::open(dir.path()).expect("reopen");
+    assert_eq!((jobs.event_count(), ids(&jobs, Some(7))), (1, vec![1]));
+    queue(&jobs, [RetiredChange::RemoveJob(JobId(1))]);
+    assert_eq!(jobs.scan(|reader| reader.classes(None)).expect("read"), []);
+}
+
+#[test]
+fn import_is_atomic_and_never_goes_back() {
+    let (source, target) = (RetiredJobs::default(), RetiredJobs::default());
+    queue(&source, [job(1, 7)]);
+    queue(&target, [job(1, 7)]);
+    let old = dump(&source);
+    queue(&source, [RetiredChange::RemoveJob(JobId(1)), job(2, 7), job(3, 8)]);
+    let new = dump(&source);
+    let mut flipped = new.clone();
+    flipped[new.len() - 20] ^= 1;
+    for bad in [&new[..new.len() - 1], &flipped] {
+        assert_eq!(ids(&target, None), [1]);
+        target.import(&mut &*bad).expect_err("the dump is damaged");
+    }
+    for good in [new, old] {
+        target.import(&mut good.as_slice()).expect("import");
+        assert_eq!((target.event_count(), ids(&target, None)), (2, vec![2, 3]));
+    }
+}
+
+#[test]
+fn projection_of_a_different_log_is_rejected() {
+    let (jobs, mut world) = (RetiredJobs::default(), World::default());
+    world.head.events = 5;
+    jobs.record(Head::default(), &world).expect("the first batch");
+    jobs.record(Head::default(), &world).expect("the same batch, after a restart");
+    for (events, genesis) in [(5, world.genesis), (6, world.genesis), (3, Digest([1; 32]))] {
+        (world.head, world.genesis) = (Head { events, batches: 1, digest: Digest([2; 32]) }, genesis);
+        let error = jobs.record(Head::default(), &world).expect_err("another history").to_string();
+        assert!(error.contains("different log"), "{error}");
+    }
+}

@@ -1,0 +1,240 @@
+//! Lists and summaries of a project's jobs, which combine those in the state with the retired ones on disk.
+
+use crate::handle::retired::{Class, Ids, Reader, merge};
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::{View, retired_problem};
+use axum::http::StatusCode;
+use forge_api::job::{Job, JobFilterParams, JobSummary};
+use forge_api::page::{Page, PageParams};
+use forge_api::text;
+use forge_event::*;
+use forge_projections::World;
+use forge_projections::explain::Explainer;
+use forge_projections::jobs::{Job as JobRecord, JobState};
+use serde::Serialize;
+use std::io;
+use std::ops::Range;
+
+/// Maximum number of retired jobs that one request reads. Only filters without an index can reach it.
+const SCANNED_JOBS_MAX: usize = 100_000;
+
+/// The filter parameters of a job list or summary.
+struct JobFilter {
+    project: ProjectId,
+    states: Option<Vec<JobState>>,
+    kind: Option<String>,
+    name: Option<String>,
+    name_prefix: Option<String>,
+    /// Lowercased.
+    search: Option<String>,
+    key: Option<KeyId>,
+    labels: Vec<(String, String)>,
+    created_after: Option<Timestamp>,
+    created_before: Option<Timestamp>,
+}
+
+impl JobFilter {
+    const PARAMETERS: [&'static str; 8] =
+        ["state", "kind", "name", "name_prefix", "search", "key", "created_after", "created_before"];
+
+    fn parse(request: &ApiRequest) -> Result<JobFilter, ApiError> {
+        let project = request.project()?;
+        request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
+        let states = request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?;
+        Ok(JobFilter {
+            project,
+            states: states
+                .map(|names| JobState::ALL.into_iter().filter(|state| names.contains(&state.name())).collect()),
+            kind: request.parameter("kind").map(String::from),
+            name: request.parameter("name").map(String::from),
+            name_prefix: request.parameter("name_prefix").map(String::from),
+            search: request.parameter("search").map(str::to_lowercase),
+            key: request.parse_parameter("key", |text| match text {
+                "self" => Ok(request.key),
+                id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
+            })?,
+            labels: request.parameters_with_prefix("label.").map(|(name, value)| (name.into(), value.into())).collect(),
+            created_after: request.parse_parameter("created_after", text::time)?,
+            created_before: request.parse_parameter("created_before", text::time)?,
+        })
+    }
+
+    /// Whether the indexes of retired jobs decide all of the filter.
+    fn is_indexed(&self) -> bool {
+        [&self.name, &self.name_prefix, &self.search].into_iter().all(Option::is_none)
+            && self.key.is_none()
+            && self.labels.is_empty()
+    }
+
+    fn matches_class(&self, kind: &str, state: JobState) -> bool {
+        self.states.as_ref().is_none_or(|states| states.contains(&state))
+            && self.kind.as_ref().is_none_or(|wanted| wanted == kind)
+    }
+
+    fn matches(&self, id: JobId, job: &JobRecord) -> bool {
+        let fact = &job.submitted;
+        self.matches_class(&fact.kind, job.reported_state())
+            && (self.name.is_none() || fact.name == self.name)
+            && self
+                .name_prefix
+                .as_ref()
+                .is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
+            && self.key.is_none_or(|key| job.by.key == Some(key))
+            && self.labels.iter().all(|label| fact.labels.contains(label))
+            && self.created_after.is_none_or(|time| job.created_at > time)
+            && self.created_before.is_none_or(|time| job.created_at < time)
+            && self.search.as_ref().is_none_or(|text| is_found(text, id, fact))
+    }
+
+    /// Returns the classes and the range of ids in which a job that has retired from `world` can match.
+    fn narrow(&self, world: &World, retired: &Reader) -> io::Result<(Vec<Class>, Range<u64>)> {
+        let mut classes = retired.classes(Some(self.project))?;
+        classes.retain(|class| self.matches_class(&class.kind, class.state));
+        let first = self.created_after.map_or(Ok(0), |time| retired.first_id_since(time.after(DurationMs(1))))?;
+        let end = self.created_before.map_or(Ok(u64::MAX), |time| retired.first_id_since(time))?;
+        Ok((classes, first..end.min(world.head.events + 1)))
+    }
+
+    /// Returns the ids of the project's jobs that may match, in the state or retired, starting after the job `after`.
+    fn candidates<'w>(
+        &self,
+        world: &'w World,
+        retired: &Reader,
+        after: Option<u64>,
+        descending: bool,
+    ) -> io::Result<impl Iterator<Item = io::Result<JobId>> + use<'w>> {
+        let (classes, ids) = self.narrow(world, retired)?;
+        let (in_state, ids): (Ids<'w>, _) = if descending {
+            let end = after.unwrap_or(u64::MAX);
+            (Box::new(world.jobs.of_project_before(self.project, JobId(end)).map(Ok)), ids.start..ids.end.min(end))
+        } else {
+            let first = after.map_or(0, |after| after.saturating_add(1));
+            (Box::new(world.jobs.of_project_from(self.project, JobId(first)).map(Ok)), ids.start.max(first)..ids.end)
+        };
+        let mut sequences: Vec<Ids<'w>> = retired.ids(&classes, ids, descending)?;
+        sequences.push(in_state);
+        Ok(merge(sequences, descending))
+    }
+}
+
+/// Whether `text` is the job's ID, one of its labels (`team=ocean`) or a string value in its spec, or a substring of
+/// its name, kind or a label.
+fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
+    let has = |field: &str| field.to_lowercase().contains(text);
+    let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
+    fact.name.as_deref().is_some_and(has)
+        || has(&fact.kind)
+        || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
+        || id.to_string() == text
+        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
+}
+
+/// Runs `query` on a thread, with a pinned state so that it does not block the log, and responds with the result.
+async fn respond<T: Serialize + Send + 'static>(
+    request: &ApiRequest,
+    filter: JobFilter,
+    query: impl FnOnce(&JobFilter, &View, &World, &Reader) -> io::Result<T> + Send + 'static,
+) -> ApiResult {
+    let view = request.view().await?.fixed();
+    let permit =
+        if filter.is_indexed() { None } else { Some(request.rest.permit_long_read(Some(filter.project)).await) };
+    let retired = request.hub().retired().clone();
+    let respond = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let body = view.read(|world| retired.scan(|reader| query(&filter, &view, world, reader)))?;
+        Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), view.index())))
+    });
+    Ok(respond.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)?)
+}
+
+/// Lists jobs, newest first.
+///
+/// A search by name, label, key or text reads a limited number of jobs per request, so a page can be short or empty
+/// and still have a `next_page_token`.
+#[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
+    params(JobFilterParams, PageParams),
+    responses((status = 200, body = Page<Job>)), security(("key" = ["jobs:read"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let filter = JobFilter::parse(&request)?;
+    let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
+    respond(&request, filter, move |filter, view, world, retired| page(&paging, filter, view, world, retired)).await
+}
+
+fn page(
+    paging: &PageRequest,
+    filter: &JobFilter,
+    view: &View,
+    world: &World,
+    retired: &Reader,
+) -> io::Result<Page<Job>> {
+    let (mut shown, mut found, mut scanned_count, mut stopped_at) = (world.clone(), Vec::new(), 0, None);
+    for id in filter.candidates(world, retired, paging.after, paging.descending)? {
+        let id = id?;
+        if let Some(job) = world.jobs.get(id) {
+            found.extend(filter.matches(id, job).then_some(id));
+        } else {
+            scanned_count += 1;
+            if let Some(record) = retired.get(id)?.filter(|record| filter.matches(id, &record.job)) {
+                shown.reinstate(record);
+                found.push(id);
+            }
+        }
+        if found.len() > paging.limit || scanned_count >= SCANNED_JOBS_MAX {
+            stopped_at = Some(id);
+            break;
+        }
+    }
+    let jobs = found.into_iter().map(|id| (id.0, view.job(id, &shown.jobs[id], &shown)));
+    let mut page = paging.page_of(jobs, world.head.events);
+    page.next_page_token = page.next_page_token.or_else(|| stopped_at.map(|id| paging.token(id.0)));
+    Ok(page)
+}
+
+/// Counts jobs by state, kind and waiting reason, and totals their cost.
+#[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
+    params(JobFilterParams),
+    responses((status = 200, body = JobSummary)), security(("key" = ["jobs:read"])))]
+pub async fn summary(request: ApiRequest) -> ApiResult {
+    respond(&request, JobFilter::parse(&request)?, |filter, _, world, retired| summarize(filter, world, retired)).await
+}
+
+fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<JobSummary> {
+    let (mut summary, mut spent) = (JobSummary { as_of_index: world.head.events, ..JobSummary::default() }, Credits(0));
+    let mut add = |kind: &str, state: JobState, count: u64, charged: u128| {
+        summary.total += count;
+        spent.0 += charged;
+        *summary.by_state.entry(state).or_default() += count;
+        *summary.by_kind.entry(kind.into()).or_default() += count;
+    };
+    let mut reasons = Explainer(world).waiting_reasons();
+    let jobs = world.jobs.of_project_from(filter.project, JobId(0)).map(|id| (id, &world.jobs[id]));
+    for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job)) {
+        add(&job.submitted.kind, job.reported_state(), 1, job.charged);
+        if let Some(reason) = reasons.of(id, job) {
+            let counts = summary.waiting.entry(reason).or_default();
+            counts.jobs += 1;
+            counts.shards += job.queued_count();
+        }
+    }
+    let (classes, ids) = filter.narrow(world, retired)?;
+    if filter.is_indexed() {
+        for (class, totals) in retired.totals(world, classes, ids)? {
+            add(&class.kind, class.state, totals.count, totals.charged.0);
+        }
+    } else {
+        for (scanned_count, id) in merge(retired.ids(&classes, ids, true)?, true).enumerate() {
+            let id = id?;
+            let Some(record) = retired.get(id)?.filter(|_| world.jobs.get(id).is_none()) else { continue };
+            if scanned_count >= SCANNED_JOBS_MAX {
+                summary.complete_after = Some(record.job.created_at.to_string());
+                break;
+            }
+            if filter.matches(id, &record.job) {
+                add(&record.job.submitted.kind, record.job.state, 1, record.job.charged);
+            }
+        }
+    }
+    Ok(JobSummary { credits_spent: spent.to_string(), ..summary })
+}

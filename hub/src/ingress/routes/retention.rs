@@ -1,0 +1,27 @@
+//! The cluster's settings for finished jobs.
+
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use crate::ingress::view::View;
+use axum::body::Body;
+use forge_api::retention::{self, Retention, RetentionRequest};
+use forge_event::RetentionChanged;
+
+/// Returns the settings for finished jobs.
+#[utoipa::path(get, path = "/v1/cluster/retention", operation_id = "getRetention", tag = "cluster",
+    responses((status = 200, body = Retention)), security(("key" = ["cluster:admin"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    request.respond(|world| Ok(Retention::of(world))).await
+}
+
+/// Updates the settings for finished jobs. Changes also apply to jobs that have already finished.
+#[utoipa::path(patch, path = "/v1/cluster/retention", operation_id = "changeRetention", tag = "cluster",
+    request_body = RetentionRequest, responses((status = 200, body = Retention)),
+    security(("key" = ["cluster:admin"])))]
+pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let changed = retention::read(&body)?;
+    let replayed = changed != RetentionChanged::default() && request.commit(&body, changed).await?.replayed;
+    let settings = View::present(request.hub()).respond(|world| Ok(Retention::of(world)))?;
+    Ok(response::mark_replayed(settings, replayed))
+}
