@@ -84,14 +84,6 @@ impl FileReader {
     pub fn new(files: Arc<dyn Files>, name: String) -> FileReader {
         FileReader { files, name, offset: 0 }
     }
-
-    /// Returns the size of the whole file in bytes.
-    ///
-    /// # Errors
-    /// On I/O errors.
-    pub fn length(&self) -> io::Result<u64> {
-        self.files.length(&self.name)
-    }
 }
 
 impl Read for FileReader {

@@ -42,6 +42,7 @@ pub const RAFT_TARGET: &str = "openraft";
 
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+    SnapshotBytes,
 };
 pub use crate::machine::{CommittedBatch, FrozenState, Machine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};

@@ -1,6 +1,5 @@
 //! The [`Log`] trait and its result and error types.
 
-use crate::files::FileReader;
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use bytes::Bytes;
@@ -95,6 +94,9 @@ pub enum ReadError {
     #[error("cannot read {what}")]
     Io { what: String, source: Arc<io::Error> },
 }
+
+/// The contents of a snapshot file. The limit is its size.
+pub type SnapshotBytes = io::Take<Box<dyn io::Read + Send>>;
 
 /// A batch read from the log.
 #[derive(Clone, Debug)]
@@ -191,17 +193,8 @@ pub trait Log: Send + Sync + 'static {
     ///
     /// # Errors
     /// On I/O errors, or if a snapshot's header is corrupt.
-    fn snapshot_between(&self, _after: EventIndex, _upto: EventIndex) -> io::Result<Option<FileReader>> {
+    fn snapshot_between(&self, _after: EventIndex, _upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
         Ok(None)
-    }
-
-    /// Streams the newest local snapshot together with the projection, and returns the head of its state. The
-    /// projection may be ahead of that. A [`SnapshotReader`](crate::SnapshotReader) reads the two as sections.
-    ///
-    /// # Errors
-    /// `NotFound` if there is no snapshot yet: call [`Log::snapshot`] first.
-    fn export_snapshot(&self) -> io::Result<(Head, BoxStream<'static, io::Result<Bytes>>)> {
-        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Replaces this node's segments and snapshots up to `head` with `state`, which must be the state at `head`.

@@ -3,6 +3,7 @@
 mod cluster;
 mod determinism;
 mod long_shards;
+mod pruning;
 mod quic;
 mod recover;
 mod rest;

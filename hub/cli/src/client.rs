@@ -118,6 +118,8 @@ pub struct Client {
     delay_hinted: AtomicBool,
     /// Whether the "as of" hint has been printed.
     as_of_hinted: AtomicBool,
+    /// Whether the hint about pruned events has been printed.
+    pruned_hinted: AtomicBool,
     /// The log time that `--at` resolved to.
     as_of: OnceLock<Timestamp>,
     /// Base URLs of the nodes.
@@ -179,6 +181,7 @@ impl Client {
             format: global.output,
             delay_hinted: false.into(),
             as_of_hinted: false.into(),
+            pruned_hinted: false.into(),
             as_of: OnceLock::new(),
             nodes,
             current: 0.into(),
@@ -206,6 +209,7 @@ impl Client {
     pub fn hide_hints(&self) {
         self.delay_hinted.store(true, Ordering::Relaxed);
         self.as_of_hinted.store(true, Ordering::Relaxed);
+        self.pruned_hinted.store(true, Ordering::Relaxed);
     }
 
     pub fn deadline(&self) -> Option<Instant> {
@@ -389,9 +393,14 @@ impl Client {
         }
     }
 
-    /// Records the point in the log that `--at` resolved to, and reports it once.
+    /// Records the point in the log that `--at` resolved to, and reports it once. Also reports pruned events.
     fn record_as_of(&self, headers: &HeaderMap) {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        if let Some(index) = text("forge-pruned-index")
+            && !self.pruned_hinted.swap(true, Ordering::Relaxed)
+        {
+            output::hint(self.format, &format!("events up to {index} have been pruned and are not shown"));
+        }
         let (Some(time), Some(index)) = (text("forge-log-time"), text("forge-log-index")) else { return };
         if let Ok(as_of) = forge_api::text::time(time) {
             self.as_of.get_or_init(|| as_of);

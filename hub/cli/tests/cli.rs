@@ -5,6 +5,9 @@ mod daemon;
 #[path = "cli/fleet.rs"]
 mod fleet;
 
+#[path = "cli/pruning.rs"]
+mod pruning;
+
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;

@@ -109,7 +109,7 @@ impl CommittedWorld {
             return Ok(());
         }
         tracing::warn!(file = retired::FILE, "retired jobs are missing; rebuilding them from the log");
-        let mut world = World::default();
+        let mut world = self.rebuild_start(log)?;
         while is_behind() {
             let mut batches = log.read(EventIndex(world.head.events + 1));
             while let Some(read) = batches.next().await {
@@ -132,6 +132,21 @@ impl CommittedWorld {
         }
         tracing::info!(events = world.head.events, "rebuilt retired jobs");
         self.retired.sync(world.head)
+    }
+
+    /// Returns the state at the start of a pruned log if the projection reaches that far, or else the empty state.
+    fn rebuild_start(&self, log: &dyn Log) -> io::Result<World> {
+        let Some(mut snapshot) = log.snapshot_between(EventIndex(0), log.pruned())? else {
+            return Ok(World::default());
+        };
+        let world = load(&mut snapshot)?;
+        self.retired.adopt(&world)?;
+        Ok(if self.retired.event_count() >= world.head.events { world } else { World::default() })
+    }
+
+    /// Starts the projection at `snapshot`, without the jobs that retired earlier. Only for serving an export.
+    pub(crate) fn skip_retired_before(&self, snapshot: &World) -> io::Result<()> {
+        self.retired.record(Head::default(), snapshot)
     }
 
     /// Like [`CommittedWorld::read`], but `query` finds the jobs `ids` in the state even if they have retired.

@@ -8,8 +8,7 @@ use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
 use forge_event::*;
-use forge_log::files::FileReader;
-use forge_log::{ReadBatch, ReadError};
+use forge_log::{ReadBatch, ReadError, SnapshotBytes};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -334,8 +333,8 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
 
 /// Loads the latest snapshot whose last event is after `after` and at most `upto`.
 fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(World, Origin)> {
-    let load = |mut file: FileReader| {
-        let (bytes, world) = (file.length()? * LOADED_BYTES_PER_BYTE, committed::load(&mut file)?);
+    let load = |mut file: SnapshotBytes| {
+        let (bytes, world) = (file.limit() * LOADED_BYTES_PER_BYTE, committed::load(&mut file)?);
         let origin = Origin { events: world.head.events, bytes };
         Ok((world, origin))
     };

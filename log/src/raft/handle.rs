@@ -2,9 +2,9 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
-use crate::files::FileReader;
 use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+    SnapshotBytes,
 };
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
@@ -12,7 +12,6 @@ use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
 use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
-use bytes::Bytes;
 use forge_event::codec::{BATCH_VERSION, FRAME_HEADER_BYTES, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{EventIndex, Head, NodeId, Term};
@@ -21,7 +20,7 @@ use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, Read};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -103,20 +102,15 @@ impl Log for RaftLog {
         Box::pin(within(SNAPSHOT_DEADLINE, NotReady::Deadline, async move { log.take_snapshot().await }))
     }
 
-    fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<FileReader>> {
+    fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
         let archive = &self.core.archive;
         let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
         // A snapshot that precedes the base is useless, because the events after it are gone.
         let after = after.max(archive.pruned());
         let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
-        Ok(newer.or(base).map(|file| file.bytes()))
-    }
-
-    fn export_snapshot(&self) -> io::Result<(Head, BoxStream<'static, io::Result<Bytes>>)> {
-        let file = snapshot::newest(&self.core.archive.files)?;
-        let file = file.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "this node has no snapshot"))?;
-        let (head, machine) = (file.open()?.head(), self.core.machine.clone());
-        Ok((head, self.core.executor.stream("forge-snapshot-export", move |out| file.export(&*machine, out))))
+        let Some(file) = newer.or(base) else { return Ok(None) };
+        let bytes: Box<dyn Read + Send> = Box::new(file.bytes());
+        Ok(Some(bytes.take(archive.files.length(&file.name)?)))
     }
 
     fn prune(&self, head: Head, state: FrozenState) -> BoxFuture<'static, io::Result<()>> {

@@ -4,7 +4,7 @@ use crate::rig::{Cluster, DEADLINE, Node, SEGMENT_EVENTS, within};
 use crate::{read_error, repaired};
 use forge_event::{EventIndex, Head, RulesVersion};
 use forge_log::{Log, ReadError, SnapshotReader};
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use std::io;
 
 const STATE: &str = "the state at the pruned point";
@@ -47,10 +47,8 @@ async fn pruned_log_survives_restarts_joins_and_damage() {
 
     let (folder, id) = first.stop().await;
     let first = cluster.start(id, folder).await;
-    head = {
-        within(first.log.read_barrier(DEADLINE)).await.expect("the node is re-elected");
-        first.append(head).await
-    };
+    within(first.log.read_barrier(DEADLINE)).await.expect("the node is re-elected");
+    head = first.append(head).await;
     assert_pruned(&first, base, head).await;
 
     // More than the receiver buffers.
@@ -71,12 +69,6 @@ async fn pruned_log_survives_restarts_joins_and_damage() {
     within(repaired(&second)).await;
     assert_pruned(&second, base, head).await;
 
-    let (exported, chunks) = first.log.export_snapshot().expect("there is a snapshot");
-    let bytes = within(chunks.map(|chunk| chunk.expect("export")).collect::<Vec<_>>()).await.concat();
-    let mut reader = SnapshotReader::open(bytes.as_slice(), RulesVersion(1)).expect("open");
-    reader.section(|_| ()).expect("the state is intact");
-    let length = reader.section(|dump| io::copy(dump, &mut io::sink())).expect("verify").expect("read");
-    assert_eq!((reader.head(), length), (exported, projection.len() as u64));
     first.stop().await;
     second.stop().await;
 }

@@ -1,7 +1,7 @@
 //! `forge log verify` and `forge log replay`, which work on an export and need no hub.
 
 use super::CommandResult;
-use super::export_file::{ExportFile, failure};
+use super::export_file::ExportFile;
 use crate::fail::{Failure, VERIFICATION};
 use crate::output::{self, Format, join};
 use forge_adapters::Registry;
@@ -100,10 +100,6 @@ fn check_all(
             .into();
     }
     Ok(report)
-}
-
-pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file).map_err(|error| failure(file, &error))
 }
 
 /// Verifies an export and prints the report. With `replay`, also prints the final state.

@@ -32,9 +32,6 @@ pub struct Args {
     /// Only show what would be pruned
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    yes: bool,
 }
 
 pub async fn run(session: &Session, args: Args) -> CommandResult {
@@ -42,7 +39,7 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
     let mut status = wait_until_pruned(session, Some(args.older_than)).await?;
     let mut file = None;
     if let (Some(prunable), Some(dir), false) = (status.prunable.clone(), &args.export, args.dry_run) {
-        confirm(args.yes, &format!("Export {}, and delete them from every node", describe(&prunable)))?;
+        confirm(session.global.yes, &format!("Export {}, and delete them from every node", describe(&prunable)))?;
         let (exported, head) = export(session, dir, &prunable).await?;
         let body = json!({"first": prunable.first, "last": prunable.last, "head": head.to_string()});
         session.client.send(Request::post(PATH, &body)).await?;

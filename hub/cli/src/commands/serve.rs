@@ -1,13 +1,14 @@
 //! `forge log serve`: browse an exported log through the dashboard and the REST API.
 
-use super::{CommandResult, offline};
+use super::CommandResult;
+use super::export_file::{ExportFile, failure};
 use crate::fail::{Failure, VERIFICATION};
 use crate::local::signal;
 use crate::output::{self, Format};
 use anyhow::Context;
 use forge_adapters::Registry;
 use forge_hub::node::exported;
-use forge_projections::replay::{Options, verify};
+use forge_projections::replay::{Options, Verifier};
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -17,14 +18,18 @@ use std::path::Path;
 /// # Errors
 /// Fails if the export does not verify or the address is in use.
 pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
-    let bytes = offline::read(file)?;
+    let (mut export, snapshot) = ExportFile::open(file)?;
     // Only decisions are verified here, which is enough to trust the state. `forge log verify` also checks results
     // and signatures.
-    let report = verify(&bytes, &Registry, Options::default());
+    let mut verifier = Verifier::new(&Registry, Options::default(), None);
+    verifier.file(snapshot, &mut export);
+    export.close()?;
+    let report = verifier.finish();
     if let Some(fault) = report.fault {
         let detail = format!("{} failed verification at event {}: {}", file.display(), fault.index, fault.detail);
         return Err(Failure::new(VERIFICATION, "unverified", detail));
     }
+    let bytes = std::fs::read(file).map_err(|error| failure(file, &error))?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
     runtime.block_on(async {

@@ -13,8 +13,7 @@ use forge_api::event::LogEntry;
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
 use forge_event::*;
-use forge_log::ReadError;
-use forge_log::files::FileReader;
+use forge_log::{ReadError, SnapshotBytes};
 use forge_projections::World;
 use forge_projections::export::Exported;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -133,13 +132,13 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     Ok(fresh.mark(response::with_log_index(response, end)))
 }
 
-fn snapshot_at(log: &dyn forge_log::Log, pruned: EventIndex) -> Result<FileReader, ReadError> {
+fn snapshot_at(log: &dyn forge_log::Log, pruned: EventIndex) -> Result<SnapshotBytes, ReadError> {
     let found = log.snapshot_between(EventIndex(pruned.0 - 1), pruned);
     let found = found.map_err(|source| ReadError::Io { what: "the snapshot".into(), source: Arc::new(source) })?;
     found.ok_or(ReadError::Damaged { first: EventIndex(1), last: pruned })
 }
 
-fn chunks(file: FileReader) -> impl Stream<Item = io::Result<Bytes>> + Send {
+fn chunks(file: SnapshotBytes) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::try_unfold(file, |mut file| async move {
         let read = tokio::task::spawn_blocking(move || {
             let mut chunk = vec![0; CHUNK_BYTES];

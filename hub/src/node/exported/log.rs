@@ -9,11 +9,15 @@ use futures::future::{BoxFuture, pending, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use std::collections::BTreeSet;
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
 pub struct ExportedLog {
+    /// The snapshot that the export of a pruned log begins with, and its last event.
+    snapshot: Option<(Bytes, EventIndex)>,
+    /// The rest of the export.
     file: Bytes,
     /// For each batch, the index of its last event and the offset of its frame in the file.
     batches: Arc<[(u64, usize)]>,
@@ -27,8 +31,9 @@ pub struct ExportedLog {
 impl ExportedLog {
     /// # Errors
     /// Fails if the file is corrupt.
-    pub fn open(file: Bytes) -> Result<ExportedLog, ArchiveError> {
+    pub fn open(snapshot: Bytes, file: Bytes) -> Result<ExportedLog, ArchiveError> {
         let mut reader = Reader::new(&file)?;
+        let snapshot = (!snapshot.is_empty()).then_some((snapshot, EventIndex(reader.head().events)));
         let mut batches = Vec::new();
         while let Some(read) = reader.next() {
             let read = read?;
@@ -41,6 +46,7 @@ impl ExportedLog {
             applied: watch::Sender::new(count),
             segments: watch::Sender::new(0),
             degraded: watch::Sender::new(false),
+            snapshot,
             file,
         })
     }
@@ -110,6 +116,19 @@ impl Log for ExportedLog {
         ready(Err(NotReady::Stopped)).boxed()
     }
 
+    fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
+        let found = self.snapshot.clone().filter(|(_, last)| after < *last && *last <= upto);
+        Ok(found.map(|(bytes, _)| {
+            let length = bytes.len() as u64;
+            let reader: Box<dyn Read + Send> = Box::new(io::Cursor::new(bytes));
+            reader.take(length)
+        }))
+    }
+
+    fn pruned(&self) -> EventIndex {
+        self.snapshot.as_ref().map_or(EventIndex(0), |(_, last)| *last)
+    }
+
     fn purge(&self, _archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>> {
         ready(Err(NotReady::Stopped)).boxed()
     }
@@ -127,6 +146,9 @@ impl Log for ExportedLog {
     }
 
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+        if self.snapshot.is_some() && from <= self.pruned() {
+            return stream::iter([Err(ReadError::Pruned { last: self.pruned() })]).boxed();
+        }
         let (file, batches) = (self.file.clone(), self.batches.clone());
         let first = batches.partition_point(|(last, _)| *last < from.0);
         let read = move |at: usize| {

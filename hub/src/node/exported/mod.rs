@@ -7,7 +7,7 @@ use crate::budget::{Budget, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
 use crate::handle::Hub;
-use crate::handle::committed::CommittedWorld;
+use crate::handle::committed::{self, CommittedWorld};
 use crate::ingress::{self, LimitsConfig, RestLimits, ServeError, Services};
 use crate::storage::blobs::BlobStore;
 use crate::storage::history::History;
@@ -41,7 +41,10 @@ const DESCRIPTORS: u64 = 1024;
 /// # Errors
 /// Fails if the file is corrupt.
 pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, String)> {
-    let log: Arc<dyn Log> = Arc::new(ExportedLog::open(file).map_err(std::io::Error::other)?);
+    let mut rest = &file[..];
+    let snapshot = forge_log::is_snapshot(rest).then(|| committed::load(&mut rest)).transpose()?;
+    let log = ExportedLog::open(file.slice(..file.len() - rest.len()), file.slice_ref(rest));
+    let log: Arc<dyn Log> = Arc::new(log.map_err(std::io::Error::other)?);
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let (label, secret) = ("export", clock.random());
@@ -63,6 +66,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));
     if committed.read(|world| world.jobs.has_retired_any()) {
+        snapshot.map_or(Ok(()), |snapshot| committed.skip_retired_before(&snapshot))?;
         committed.rebuild_retired(&*log).await?;
     }
     let hub = Hub::new(log.status().node, log, committed, clock, &Registry, mpsc::channel(1).0, forwarder);

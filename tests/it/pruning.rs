@@ -1,0 +1,77 @@
+//! Pruning takes effect on every node, and reads of pruned history fail clearly.
+
+use forge_tests::*;
+use serde_json::json;
+
+async fn wait_until_pruned(client: &Client, last: u64) {
+    let is_pruned = async || client.get("/v1/log/pruning").await.is(200).json()["pruned_index"] == last;
+    until("the node has pruned", async || is_pruned().await.then_some(())).await;
+}
+
+#[tokio::test]
+async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
+    let mut cluster = LocalCluster::start_with("[testing]\nsegment_events = 8\n".into(), Vec::new()).await;
+    let follower = cluster.add_node().await;
+    cluster.start_agents(1, 2).await;
+    let client = cluster.client_of("n1");
+    let job = Job::submit(&client, null_job(4, 0)).await;
+    let result = job.result(&client).await;
+    let finished = client.get("/v1/cluster").await.index();
+    let prunable = until("the job's events are archived", async || {
+        cluster.provider().await;
+        let status = client.get("/v1/log/pruning?before=2999-01-01").await.is(200).json();
+        (status["prunable"]["last"].as_u64() > Some(finished)).then(|| status["prunable"].clone())
+    })
+    .await;
+    let last = prunable["last"].as_u64().expect("an index");
+    let head = client.get(&format!("/v1/log/{last}")).await.is(200).text("hash");
+    let other = client.get("/v1/log/1").await.is(200).text("hash");
+    let state = client.get(&format!("/v1/state/digest?at={last}")).await.is(200).json();
+    let statement = client.get("/v1/ledger/statements").await.is(200).json();
+
+    let prune = async |first: u64, last: u64, head: &str| {
+        client.post("/v1/log/pruning", json!({"first": first, "last": last, "head": head})).await
+    };
+    for (first, last, head) in [(2, last, &head), (1, last - 1, &head), (1, last, &other)] {
+        assert_eq!(prune(first, last, head).await.is(409).problem(), "invalid-transition", "{first} to {last}");
+    }
+    prune(1, last, &head).await.is(200);
+    wait_until_pruned(&client, last).await;
+    // A restart empties the cache of past states.
+    cluster.kill_node(&follower).await;
+    cluster.start_node(&follower).await;
+    let joiner = cluster.add_node().await;
+
+    for node in ["n1", &follower, &joiner] {
+        let client = cluster.client_of(node);
+        wait_until_pruned(&client, last).await;
+        let is_complete = async || client.get("/v1/cluster").await.is(200).json()["incomplete"] == false;
+        until("the node has the remaining log", async || is_complete().await.then_some(())).await;
+        let first_segment = format!("{}/log/archive/{:020}.segment", cluster.data_dir(node), 1);
+        until("the segment is deleted", async || std::fs::metadata(&first_segment).err()).await;
+        for path in [
+            format!("/v1/state/digest?at={}", last - 1),
+            format!("/v1/log/{last}"),
+            format!("/v1/events?after={}", last - 1),
+            format!("/v1/jobs/{}/events?type=job.submitted", job.id),
+            "/v1/log/export?from=1".into(),
+            "/v1/jobs?at=2020-01-01".into(),
+            "/v1/ledger/statements?from=2020-01-01".into(),
+        ] {
+            let response = client.get(&path).await.is(410);
+            assert_eq!((response.problem(), &response.json()["pruned_index"]), ("history-pruned".into(), &json!(last)));
+        }
+        assert_eq!(client.get(&format!("/v1/state/digest?at={last}")).await.is(200).json(), state, "{node}");
+        for path in ["/v1/events", "/v1/log"] {
+            let first = client.get(path).await.is(200).json()["data"][0].clone();
+            assert!(first["index"] == last + 1 || first["id"] == (last + 1).to_string(), "{node}{path}: {first}");
+        }
+        let now = client.get("/v1/ledger/statements").await.is(200).json();
+        assert_eq!((&now["opening"], &now["closing"]), (&statement["closing"], &statement["closing"]), "{now}");
+        let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
+        assert_eq!(shards["data"][0]["attempts_complete"], false, "{shards}");
+        assert_eq!(job.result(&client).await, result);
+        let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
+        EventStream::open(&client, &path, None).await.until("end").await;
+    }
+}
