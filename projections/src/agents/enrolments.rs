@@ -73,9 +73,10 @@ pub struct Enrolments {
     enrolments: CowMap<EventIndex, Enrolment>,
     by_token: CowMap<Digest, EventIndex>,
     by_end: CowMap<(Timestamp, EventIndex), ()>,
+    counts: CowMap<ProviderId, u32>,
 }
 
-impl_root!(Enrolments { enrolments, by_token, by_end });
+impl_root!(Enrolments { enrolments, by_token, by_end, counts });
 
 impl Enrolments {
     pub fn get(&self, id: EventIndex) -> Option<&Enrolment> {
@@ -91,6 +92,11 @@ impl Enrolments {
     pub fn with_token(&self, token: &Digest) -> Option<(EventIndex, &Enrolment)> {
         let id = *self.by_token.get(token)?;
         Some((id, self.get(id)?))
+    }
+
+    /// Returns how many of the tokens are a provider's.
+    pub(crate) fn count_of(&self, provider: ProviderId) -> u32 {
+        self.counts.get(&provider).copied().unwrap_or(0)
     }
 
     /// Returns the next token to forget, and when.
@@ -126,6 +132,7 @@ impl Enrolments {
 
     pub(super) fn create(&mut self, id: EventIndex, e: &EnrolmentCreated) {
         self.enrolments.insert(id, Enrolment::new(e.clone()));
+        *self.counts.get_or_default(e.provider) += 1;
         self.by_token.insert(e.token_digest, id);
         if let Some(expiry) = e.expires_at {
             self.end_by(id, expiry);
@@ -150,6 +157,7 @@ impl Enrolments {
 
     pub(super) fn forget(&mut self, id: EventIndex) {
         let enrolment = self.enrolments.remove(&id).expect("only known tokens are forgotten");
+        *self.counts.get_or_default(enrolment.provider) -= 1;
         self.by_token.remove(&enrolment.token_digest);
         self.by_end.remove(&(enrolment.ends_at.expect("only tokens that have ended are forgotten"), id));
     }

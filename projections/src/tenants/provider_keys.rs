@@ -4,6 +4,9 @@ use crate::agents::Agents;
 use crate::rejection::{Admitted, Rejection, ensure};
 use forge_event::*;
 
+/// A provider key creates no more enrolment tokens while its provider has this many, so that it cannot fill the memory.
+const TOKENS_MAX: u32 = 10_000;
+
 /// Checks that a key of `provider` may cause an event, for which any other key needs `scope`.
 ///
 /// Whatever belongs to another provider is reported as not found.
@@ -12,9 +15,45 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agent
     let own_agent =
         |id: AgentId| ensure(agents.get(id).is_some_and(|a| a.provider == provider), || Rejection::not_found(id));
     match event {
-        Event::EnrolmentCreated(e) if !e.anchor => own_provider(e.provider),
-        Event::AgentDraining(e) => own_agent(e.agent),
+        Event::EnrolmentCreated(e) if !e.anchor => {
+            own_provider(e.provider)?;
+            ensure(agents.enrolments().count_of(provider) < TOKENS_MAX, || Rejection::QuotaExceeded {
+                detail: alloc::format!(
+                    "provider {provider} already has {TOKENS_MAX} enrolment tokens, each of which counts until a day \
+                     after it stops working; use a reusable token"
+                ),
+            })
+        }
+        Event::EnrolmentRevoked(e) => {
+            let is_own = agents.enrolments().get(e.enrolment).is_some_and(|token| token.provider == provider);
+            ensure(is_own, || Rejection::not_found(alloc::format!("enrolment token {}", e.enrolment)))
+        }
+        Event::AgentDrained(AgentDrained { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
+            own_agent(*agent)
+        }
         Event::PayoutRequested(e) => own_provider(e.provider),
         _ => Err(Rejection::Forbidden { scope }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_limit_applies_to_each_provider() {
+        let token = |provider, number: u32| {
+            let digest = Digest::of(&number.to_le_bytes());
+            Event::from(EnrolmentCreated::single_use(provider, false, Timestamp(1), digest))
+        };
+        let (full, other, mut agents) = (ProviderId(1), ProviderId(2), Agents::default());
+        for number in 0..TOKENS_MAX {
+            assert_eq!(authorise(full, &token(full, number), Scope::AgentsAdmin, &agents), Ok(()));
+            let now = crate::cluster::Now { index: EventIndex(number.into()), at: Timestamp(0) };
+            agents.apply(&token(full, number), now);
+        }
+        let rejected = authorise(full, &token(full, TOKENS_MAX), Scope::AgentsAdmin, &agents);
+        assert!(matches!(rejected, Err(Rejection::QuotaExceeded { .. })), "{rejected:?}");
+        assert_eq!(authorise(other, &token(other, TOKENS_MAX), Scope::AgentsAdmin, &agents), Ok(()));
     }
 }

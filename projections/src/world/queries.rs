@@ -78,6 +78,9 @@ impl World {
             Event::KeyCreated(e) => return e.provider,
             Event::KeyRevoked(e) => return self.tenants.key(e.key)?.provider,
             Event::EnrolmentCreated(e) => return Some(e.provider),
+            Event::EnrolmentRevoked(e) => return Some(self.agents.enrolments().get(e.enrolment)?.provider),
+            Event::ProviderSuspended(e) => return Some(e.provider),
+            Event::CreditPosted(e) => return Some(e.provider),
             Event::AgentEnrolled(e) => return Some(e.provider),
             Event::PayoutRequested(e) => return Some(e.provider),
             Event::PayoutConfirmed(e) => return Some(e.provider),
@@ -90,7 +93,8 @@ impl World {
             Event::AgentQuarantined(e) => e.agent,
             Event::AgentReleased(e) => e.agent,
             Event::AgentRemoved(e) => e.agent,
-            Event::CreditPosted(e) => e.agent,
+            Event::AgentDrained(e) => e.agent,
+            Event::AgentUndrained(e) => e.agent,
             _ => return None,
         };
         Some(self.agents.get(agent)?.provider)

@@ -169,6 +169,35 @@ async fn jobs_of_other_projects_are_hidden() {
 }
 
 #[tokio::test]
+async fn provider_sees_only_its_own_pages() {
+    let mut cluster = LocalCluster::start().await;
+    let admin = cluster.client();
+    let mut owners = Vec::new();
+    for name in ["own-name", "rival-name"] {
+        let id = admin.post("/v1/providers", json!({"name": name})).await.is(201).text("id");
+        let token = cluster.agent_token(&id).await;
+        owners.push((id, cluster.enrol(&token).await.0.expect("the hub enrols the agent").agent));
+    }
+    let [(own, agent), (rival, rival_agent)] = &owners[..] else { unreachable!("two providers were created") };
+    let key = admin.post("/v1/keys", json!({"label": "ops", "provider": own})).await.is(201).text("key");
+    let browser = Browser::log_in(&admin.with_key(&key)).await.with_project(PROJECT);
+    assert_eq!(browser.get("/").await.location, "/agents");
+    for path in ["/agents", &format!("/agents/{agent}"), "/providers", "/log", "/providers?at=1"] {
+        let Page { status, text, .. } = browser.get(path).await;
+        assert!(status == 200 && text.contains("own-name"), "{path}: {text}");
+        let leak =
+            ["rival-name", "default", "Quarantine…", "href=\"/jobs"].into_iter().find(|word| text.contains(word));
+        assert_eq!(leak, None, "{path}: {text}");
+    }
+    for path in [format!("/agents/{rival_agent}"), format!("/providers/{rival}")] {
+        assert_eq!(browser.get(&path).await.status, 404, "{path}");
+    }
+    for path in ["/jobs", "/ledger", "/cluster"] {
+        assert_eq!(browser.get(path).await.status, 403, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn operator_opens_a_job_of_another_project() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();

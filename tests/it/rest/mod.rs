@@ -20,6 +20,7 @@ mod limits;
 mod lists;
 mod monitoring;
 mod point_in_time;
+mod provider_keys;
 mod response_fields;
 mod retirement;
 mod store;

@@ -87,9 +87,9 @@ pub enum Verb {
 Then, on each machine:
   forge agent run --token-file token --data DIR")]
     Invite {
-        /// Provider that is paid for the agents' work
+        /// Provider that is paid for the agents' work; a provider key can omit it
         #[arg(long)]
-        provider: String,
+        provider: Option<String>,
         /// Let any number of agents enrol with the token, until it is revoked
         #[arg(long)]
         reusable: bool,
@@ -197,7 +197,7 @@ const DETAILS: &[Column<Agent>] = &[
     wide(column("speed", speeds)),
 ];
 
-/// The view of `forge agent status`, for providers, who have no API key.
+/// The view of `forge agent status`, which needs no API key.
 pub const STATUS: &[Column<AgentStatus>] = &[
     field!("agent", agent.id),
     field!("host", agent.host),
@@ -221,7 +221,9 @@ pub const STATUS: &[Column<AgentStatus>] = &[
         })
     }),
     column("held", |status| amount(status, |provider| &provider.held, " (released once later results are confirmed)")),
-    column("payable", |status| amount(status, |provider| &provider.payable, " (ask the operator for a payout)")),
+    column("payable", |status| {
+        amount(status, |provider| &provider.payable, " (request a payout with a provider key, or ask the operator)")
+    }),
     column("paid", |status| amount(status, |provider| &provider.paid, "")),
     column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result)")),
     wide(field!("class", agent.class)),
@@ -358,7 +360,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             Ok(0)
         }
         Verb::Invite { provider, reusable, max_uses, ttl, name, anchor } => {
-            let provider = ids::PROVIDER.find(client, &provider).await?;
+            let provider = ids::provider(client, provider.as_deref()).await?;
             let request =
                 EnrolmentRequest { provider, name, reusable: Some(reusable), max_uses, ttl, anchor: Some(anchor) };
             session.print(Request::post("/v1/agents/enrolments", &request), ENROLMENT).await

@@ -60,7 +60,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events"))
     };
     let main = html! {
-        (page_header(&title, Some(details), html! { @if session.past.is_none() { (actions(&agent)) } }))
+        (page_header(&title, Some(details), html! { @if session.past.is_none() { (actions(&session, &agent)) } }))
         (stats(&agent))
         div class="with-sidebar" {
             div {
@@ -95,7 +95,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live, main }))
 }
 
-fn actions(agent: &Agent) -> Markup {
+fn actions(session: &Session, agent: &Agent) -> Markup {
     html! {
         @if agent.drain.is_some() {
             form method="post" action={ "/agents/" (agent.id) "/undrain" } {
@@ -106,7 +106,7 @@ fn actions(agent: &Agent) -> Markup {
                 button title="Finish the current shards and accept no new ones until the drain is lifted" { "Drain" }
             }
         }
-        @for action in ACTIONS.iter().filter(|action| action.from.contains(&agent.trust_level)) {
+        @for action in ACTIONS.iter().filter(|action| !session.is_provider() && action.from.contains(&agent.trust_level)) {
             @let class = if action.verb == "remove" { "danger" } else { "" };
             (confirmation(action.label, class, &format!("/agents/{}/{}", agent.id, action.verb), html! {
                 p { (action.description) }

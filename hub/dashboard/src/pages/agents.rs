@@ -72,7 +72,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let query = params.filters().into_iter().chain([("limit", PAGE_SIZE), ("page_token", &params.page)]);
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", query)).await?;
     let providers = providers::by_id(&session).await?;
-    let settings: Settings = session.api.get("/v1/verification").await?;
+    let settings: Option<Settings> =
+        if session.is_provider() { None } else { Some(session.api.get("/v1/verification").await?) };
     let (connected, busy) = connected_and_busy(&summary);
     let stats = Properties::new()
         .add("Enrolled", grouped(summary.total))
@@ -83,13 +84,17 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     // The API has no count of the agents that match a filter.
     let total = (!params.is_filtered()).then_some(summary.total);
     let main = html! {
-        (page_header("Agents", None, html! { a class="btn" href="/providers" { "Providers" } }))
+        (page_header("Agents", None, html! { @if !session.is_provider() { a class="btn" href="/providers" { "Providers" } } }))
         @if summary.total == 0 {
             (empty_state("No agents", html! {
                 p class="muted" { "Create an enrolment token, then use it on the machine that will run the agent:" }
                 pre {
-                    "forge provider create my-machines\n"
-                    "forge agents invite --provider v12\n"
+                    @if session.is_provider() {
+                        "forge agents invite\n"
+                    } @else {
+                        "forge provider create my-machines\n"
+                        "forge agents invite --provider my-machines\n"
+                    }
                     "forge agent run --token TOKEN --data agent"
                 }
             }))
@@ -102,7 +107,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                 (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent, &providers))))
                 (pagination(agents.data.len(), total, "agent", agents.next_page_token.as_deref().map(next_url)))
             }
-            (verification(&session, &settings))
+            @if let Some(settings) = &settings { (verification(&session, settings)) }
         }
     };
     let command = "forge agents list";

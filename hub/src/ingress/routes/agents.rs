@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
         ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "ID of the token with which they enrolled"),
         ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
         PageParams),
-    responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(
         &request,
@@ -41,6 +41,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let agents = paging.in_order(world.agents.iter()).filter(|(id, _)| paging.includes(id.0));
+            let agents = agents.filter(|(_, a)| request.access.sees_provider(a.provider));
             let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
             let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
@@ -59,12 +60,13 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Counts agents by state, trust level, region and CPU class.
 #[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
-    responses((status = 200, body = AgentSummary)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = AgentSummary)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-            for (id, agent) in world.agents.iter() {
+            let agents = || world.agents.iter().filter(|(_, agent)| request.access.sees_provider(agent.provider));
+            for (id, agent) in agents() {
                 *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
                 *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
                 let capabilities = &agent.capabilities;
@@ -81,10 +83,10 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
                 busy,
             };
             Ok(AgentSummary {
-                total: world.agents.iter().count() as u64,
+                total: agents().count() as u64,
                 by_state: states,
                 by_trust_level: trust_levels,
-                slow: world.agents.connected().filter(|id| world.scheduler.workers()[*id].is_slow()).count() as u64,
+                slow: agents().filter(|(id, _)| world.scheduler.workers()[*id].is_slow()).count() as u64,
                 groups: groups.into_iter().map(group).collect(),
                 as_of_index: world.head.events,
             })
@@ -94,16 +96,16 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 
 /// Returns an agent.
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
-    responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let missing = || Problem::not_found(format!("agent {id}"));
-    let number: AgentId = id.parse().map_err(|_| missing())?;
-    request.respond(|world| world.agents.get(number).map(|a| Agent::of(number, a, world)).ok_or_else(missing)).await
+    request.respond(|world| request.access.agent(world, &id).map(|(id, agent)| Agent::of(id, agent, world))).await
 }
 
 /// Creates an enrolment token for one agent, or a reusable one for a fleet.
+///
+/// A provider key can create tokens only for its own provider, and not for anchors.
 #[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
-    request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"])))]
+    request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let hub = request.hub();
@@ -138,7 +140,7 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
 /// The agent finishes its current shards and receives no new ones until the drain is lifted, even if it restarts. An
 /// offline agent can be drained too.
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
@@ -151,7 +153,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 ///
 /// The agent receives shards again, unless it is shutting down.
 #[utoipa::path(post, path = "/v1/agents/{id}/undrain", operation_id = "undrainAgent", tag = "agents",
-    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let committed = request.commit(&serde_json::Value::Null, AgentUndrained { agent }).await?;

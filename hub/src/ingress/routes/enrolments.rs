@@ -17,7 +17,7 @@ use serde_json::Value;
 #[utoipa::path(get, path = "/v1/agents/enrolments", operation_id = "listEnrolments", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         PageParams),
-    responses((status = 200, body = Page<Enrolment>)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = Page<Enrolment>)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "provider"], false)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
@@ -26,6 +26,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let now = view.now();
     view.respond(|world| {
         let tokens = paging.in_order(world.agents.enrolments().iter()).filter(|(id, _)| paging.includes(id.0));
+        let tokens = tokens.filter(|(_, e)| request.access.sees_provider(e.provider));
         let tokens = tokens.filter(|(_, e)| provider.is_none_or(|p| e.provider == p));
         let tokens = tokens.filter(|(_, e)| states.as_ref().is_none_or(|s| s.contains(&e.state(now).name())));
         Ok(paging.page_of(tokens.map(|(id, e)| (id.0, Enrolment::of(id, e, now))), world.head.events))
@@ -36,7 +37,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 ///
 /// Agents that have already enrolled with it keep working.
 #[utoipa::path(delete, path = "/v1/agents/enrolments/{id}", operation_id = "revokeEnrolment", tag = "agents",
-    params(("id" = String, Path)), responses((status = 200, body = Enrolment)), security(("key" = ["agents:admin"])))]
+    params(("id" = String, Path)), responses((status = 200, body = Enrolment)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("enrolment token {id}"));
     let enrolment = EventIndex(id.parse().map_err(|_| missing())?);
