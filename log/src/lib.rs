@@ -21,6 +21,7 @@
 
 mod apply;
 pub mod archive;
+mod backup;
 mod encoding;
 pub mod files;
 pub mod log;
@@ -40,6 +41,7 @@ mod witness;
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
 
+pub use crate::backup::{BackupSegments, BackupWriter, restore};
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
     SnapshotBytes,

@@ -1,5 +1,6 @@
 //! The [`Log`] trait and its result and error types.
 
+use crate::backup::{BackupSegments, BackupWriter};
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use bytes::Bytes;
@@ -208,6 +209,27 @@ pub trait Log: Send + Sync + 'static {
     /// Returns the last event that this node has pruned, or 0.
     fn pruned(&self) -> EventIndex {
         EventIndex(0)
+    }
+
+    /// Writes the files from which [`restore`](crate::restore) creates a copy of this log, apart from its segments.
+    /// Blocks.
+    ///
+    /// The copy ends at the first head for which `capture` returns `true`. That should be so if the state is still at
+    /// that head, and the caller has kept what it needs from it.
+    ///
+    /// # Errors
+    /// On I/O errors, or if this node is still fetching its log.
+    fn backup(
+        &self,
+        _out: &mut dyn BackupWriter,
+        _capture: &mut dyn FnMut(Head) -> bool,
+    ) -> io::Result<BackupSegments> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns the path, relative to the log's directory, and the size of one of the [`BackupSegments`].
+    fn segment_file(&self, _digest: &Digest) -> Option<(String, u64)> {
+        None
     }
 
     /// Purges Raft entries that are both covered by a snapshot and archived. `archived` is the last event that a

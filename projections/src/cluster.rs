@@ -9,6 +9,9 @@ use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+/// The highest index at which an incarnation may start. It leaves room below 2^53, the limit of exact JSON numbers.
+const INCARNATION_MAX: EventIndex = EventIndex(1 << 52);
+
 /// The position and log time of the event being applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
@@ -69,13 +72,14 @@ pub struct Cluster {
     /// Keyed by the digest of the token.
     invites: CowMap<Digest, Invite>,
     leader: Option<Leader>,
+    incarnation: EventIndex,
     /// Sum of all extensions of [`Deadline`]s.
     extension_ms: u64,
     /// The last event covered by a `state.rooted` event.
     rooted_upto: EventIndex,
 }
 
-impl_root!(Cluster { nodes, invites; pruned, leader, extension_ms, rooted_upto });
+impl_root!(Cluster { nodes, invites; pruned, leader, incarnation, extension_ms, rooted_upto });
 
 impl Cluster {
     /// Returns a node, even a removed one.
@@ -109,6 +113,11 @@ impl Cluster {
 
     pub fn leader(&self) -> Option<Leader> {
         self.leader
+    }
+
+    /// Returns the index at which the log resumed after the latest recovery or restore, or 0 if there was none.
+    pub fn incarnation(&self) -> EventIndex {
+        self.incarnation
     }
 
     /// Returns the last event that a majority of `voters` has archived.
@@ -180,6 +189,15 @@ impl Cluster {
         }
     }
 
+    /// Checks a recovery. `latest` is the last event applied, and `committed` as for [`Cluster::admit`].
+    pub(crate) fn admit_recovery(&self, e: &ClusterRecovered, latest: EventIndex, committed: u64) -> Admitted {
+        self.require_member(e.node)?;
+        ensure(latest.0 == committed, || Rejection::internal("a recovery must be the first event of its batch"))?;
+        ensure(e.incarnation.0 > committed + 1 && e.incarnation <= INCARNATION_MAX, || {
+            Rejection::internal("an incarnation must start after the end of the log and below index 2^52")
+        })
+    }
+
     fn admit_node(&self, e: &NodeAdmitted, at: Timestamp) -> Admitted {
         ensure(e.node == self.next_node(), || Rejection::internal("node ids must be consecutive"))?;
         let is_new_key = self.members().all(|(_, node)| node.public_key != e.public_key);
@@ -206,6 +224,11 @@ impl Cluster {
             Event::NodeMoved(e) => self.node_mut(e.node).addresses = e.addresses.clone(),
             Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
             Event::NodeLost(e) => self.node_mut(e.node).lost = Some(index),
+            Event::ClusterRecovered(e) => {
+                self.incarnation = e.incarnation;
+                let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
+                others.into_iter().for_each(|id| self.node_mut(id).removed = true);
+            }
             Event::SegmentArchived(e) => self.node_mut(e.node).archived_upto = e.last,
             Event::LogPruned(e) => {
                 self.pruned = Pruned { last: e.last, at: e.at };

@@ -42,6 +42,8 @@ impl ManualAgent {
         let (mut send, mut recv) = connection.open_bi().await.expect("the control stream");
         let hello = Hello {
             crashed: Vec::new(),
+            incarnation: stored.incarnation,
+            epoch: None,
             protocol: PROTOCOL_VERSION,
             agent: stored.agent,
             slots,

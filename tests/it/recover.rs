@@ -14,10 +14,16 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     let survivor = cluster.follower().await;
     let mut lost = cluster.running_nodes();
     lost.retain(|node| *node != survivor);
+    // The survivor falls behind, so the agent has results that it lacks.
+    cluster.client_of(&survivor).get("/v1/jobs").await.is(200);
+    cluster.kill_node(&survivor).await;
+    cluster.leader().await;
+    let forgotten = Job::submit(&cluster.client(), null_job(20, 0)).await;
+    forgotten.result(&cluster.client()).await;
+    let seen = cluster.client().get("/v1/jobs").await.is(200).index();
     for node in &lost {
         cluster.destroy_node(node).await;
     }
-    cluster.kill_node(&survivor).await;
     assert_eq!(cluster.recover(&survivor, false).await, Ok(lost));
     cluster.start_node(&survivor).await;
     cluster.leader().await;
@@ -26,6 +32,18 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     assert_eq!(before.result(&client).await, result);
     // The agent connects to the remaining node, which still knows its key.
     Job::submit(&client, null_job(20, 0)).await.result(&client).await;
+    client.get(&format!("/v1/jobs/{}", forgotten.id)).await.is(404);
+    client.send(reqwest::Method::GET, "/v1/jobs", &[("forge-min-index", &*seen.to_string())], None).await.is(200);
+    for list in ["/v1/log?limit=50", "/v1/log?limit=50&order=desc", "/v1/events?limit=50&order=desc"] {
+        let (mut types, mut page) = (String::new(), client.get(list).await.is(200).json());
+        for _ in 0..100 {
+            types.extend(page["data"].as_array().into_iter().flatten().filter_map(|event| event["type"].as_str()));
+            let Some(token) = page["next_page_token"].as_str() else { break };
+            page = client.get(&format!("{list}&page_token={token}")).await.is(200).json();
+        }
+        let counts = ["prices.changed", "cluster.recovered", "job.succeeded"].map(|name| types.matches(name).count());
+        assert_eq!(counts, [1, 1, 2], "{list} must cross the skipped indices");
+    }
     let log = cluster.export(&client).await;
     let report = verify(&log, &Registry, Options { recheck: true, ..Options::default() });
     assert_eq!(report.fault, None);

@@ -5,6 +5,7 @@ use crate::blobs::Blobs;
 use crate::capabilities;
 use crate::config::AgentConfig;
 use crate::end::End;
+use crate::epoch_file;
 use crate::fleet::Fleet;
 use crate::running_file::RunningFile;
 use crate::session::{self, AgentState, Host, Order, ShardEvent};
@@ -13,7 +14,7 @@ use crate::work::Work;
 use forge_event::{AgentId, LeaseId};
 use forge_network::Identity;
 use forge_protocol::limits::attempt_streams_max;
-use forge_protocol::{ALPN_AGENT, AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress};
+use forge_protocol::{AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress, Welcome};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -26,6 +27,8 @@ pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A draining agent gives up if it cannot reach a hub for this long.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
+/// An agent gives up if a copy of it is still connected after this long. The session of a dead process ends sooner.
+const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why an agent terminated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,13 +39,24 @@ pub enum Stopped {
     Stopped,
     #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
     Undelivered,
-    #[error("the hub does not know this agent; it forgets agents that have been offline for days")]
+    #[error(
+        "the hub does not know this agent's key: it was offline for days, the cluster was restored from a backup that \
+         predates its enrolment, or its data directory predates a key rotation; enrol it again"
+    )]
     Unknown,
     #[error("the hub permanently removed this agent: {0}")]
     Removed(String),
-    #[error("another process with the same agent identity took over the session")]
+    #[error("another process took over this agent's session, from the same data directory or from a copy of it")]
     Superseded,
-    #[error("{0}")]
+    #[error(
+        "this data directory is an outdated copy of agent {0}, which is connected elsewhere; enrol this machine as an \
+         agent of its own, in an empty directory"
+    )]
+    Duplicate(AgentId),
+    #[error(
+        "{0}. If this machine was rolled back or cloned, start the agent again. If the hub was rolled back, its \
+         operator must run `forge hub recover --force-i-understand`"
+    )]
     Chain(ChainFault),
     #[error("the agent's task panicked")]
     Panicked,
@@ -127,6 +141,8 @@ struct LocalHost {
     folder: PathBuf,
     /// The address that the agent last dialled.
     hub: String,
+    /// Whether the owner has named the hub to try first.
+    has_preferred_hub: bool,
     phase: watch::Sender<Phase>,
 }
 
@@ -164,6 +180,18 @@ impl Host for LocalHost {
         self.work.running_file.disable();
     }
 
+    fn save_session(&mut self, welcome: &Welcome) {
+        epoch_file::save(&self.folder, welcome.epoch);
+        if self.stored.incarnation != welcome.incarnation {
+            if self.stored.position > 0 || welcome.position > 0 {
+                tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
+            }
+            self.stored.incarnation = welcome.incarnation;
+            (self.stored.position, self.stored.chain) = (welcome.position, welcome.chain);
+            self.save();
+        }
+    }
+
     fn connected(&mut self, hubs: &[HubAddress]) {
         tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
         self.work.running_file.forget_previous();
@@ -186,7 +214,8 @@ impl Host for LocalHost {
     }
 }
 
-pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentConfig) -> AgentHandle {
+pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: AgentConfig) -> AgentHandle {
+    config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
     let (orders, order) = watch::channel(Order::Run);
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
     let agent = stored.agent;
@@ -198,12 +227,15 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
         tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
     }
     let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
+    let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
     let capabilities = capabilities::detect(&config);
     let work = Work::new(&config, capabilities.resources(slots), running_file, fleet.pool(), Arc::new(blobs));
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
     let counts = work.counts.clone();
-    let host = LocalHost { work, stored, folder: config.data, hub: String::new(), phase: phase_sender };
+    let has_preferred_hub = config.hub.is_some();
+    let host =
+        LocalHost { work, stored, has_preferred_hub, folder: config.data, hub: String::new(), phase: phase_sender };
     let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
     AgentHandle { agent, orders, phase, task, counts }
 }
@@ -224,7 +256,8 @@ async fn serve_sessions(
 ) -> Stopped {
     let mut pause = PAUSE_MIN;
     let mut outages = OutageLog::default();
-    let mut next = rand::random_range(0..agent.host.stored.hubs.len());
+    let mut next = if agent.host.has_preferred_hub { 0 } else { rand::random_range(0..agent.host.stored.hubs.len()) };
+    let mut duplicate_since = None;
     let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
     loop {
         let wanted = *order.borrow_and_update();
@@ -239,10 +272,11 @@ async fn serve_sessions(
         }
         let hub = agent.host.stored.hubs[next % agent.host.stored.hubs.len()].clone();
         agent.host.hub.clone_from(&hub.address);
+        let known = agent.host.stored.hubs.clone();
         let dialled = tokio::select! {
             biased;
             Ok(()) = order.changed() => continue,
-            dialled = agent.while_offline(fleet.connect(&key, ALPN_AGENT, &hub)) => dialled,
+            dialled = agent.while_offline(fleet.connect_to_known(&key, &hub, &known)) => dialled,
         };
         let end = match dialled {
             Ok(connection) => {
@@ -254,6 +288,7 @@ async fn serve_sessions(
         if end.was_up() {
             unreached_since = Instant::now();
             pause = PAUSE_MIN;
+            duplicate_since = None;
         }
         agent.host.phase.send_if_modified(|p| std::mem::replace(p, Phase::Connecting) == Phase::Ready);
         match &end {
@@ -263,6 +298,12 @@ async fn serve_sessions(
             End::Removed(reason) => return Stopped::Removed(reason.clone()),
             End::Closed { code: CloseCode::Unknown, .. } => return Stopped::Unknown,
             End::Closed { code: CloseCode::Superseded, .. } => return Stopped::Superseded,
+            End::Closed { code: CloseCode::Duplicate, .. } => {
+                if duplicate_since.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_DEADLINE {
+                    return Stopped::Duplicate(agent.host.stored.agent);
+                }
+                pause = pause.min(PAUSE_MAX / 4);
+            }
             // Reconnect to the same node.
             End::Closed { code: CloseCode::Rejoin, .. } => {}
             _ => next += 1,

@@ -2,6 +2,7 @@
 
 use crate::executor::Registry;
 use crate::machine;
+use crate::moved_hub::MovedHub;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ pub struct AgentConfig {
     pub data: PathBuf,
     /// The name under which operators see this machine.
     pub host: String,
+    /// A hub to try before the ones that the agent knows.
+    pub hub: Option<MovedHub>,
     /// Cores to offer; at least 1. Most shards take one.
     pub slots: u32,
     /// Memory to offer.
@@ -42,6 +45,7 @@ impl AgentConfig {
             memory_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&data),
             data,
+            hub: None,
             kinds: Vec::new(),
             region: String::new(),
             gpu: None,

@@ -83,13 +83,16 @@ impl Fleet {
     pub async fn run(
         &self,
         config: AgentConfig,
-        options: RunOptions,
+        mut options: RunOptions,
         mut stop_requests: impl Stream<Item = ()> + Unpin,
         mut on_ready: impl FnMut(AgentId),
     ) -> Result<(), RunError> {
         let (schedule, data) = (Schedule::of(&options, Instant::now()), &config.data);
         let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
         let _lock = lock(data)?;
+        if let (Some(hub), Some(token)) = (&config.hub, &mut options.token) {
+            hub.add_to(&mut token.hubs);
+        }
         loop {
             if let Some(token) = options.token.as_ref().filter(|_| needs_enrolment) {
                 tokio::select! { biased;

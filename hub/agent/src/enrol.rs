@@ -5,7 +5,7 @@ use crate::agent::{PAUSE_MAX, PAUSE_MIN};
 use crate::disk::private_folder;
 use crate::fleet::{DialError, Fleet};
 use crate::store::{KEY_FILE, StoreError, Stored};
-use forge_event::{AgentId, ProviderId, signing};
+use forge_event::{AgentId, EventIndex, ProviderId, signing};
 use forge_network::{Identity, IdentityError};
 use forge_protocol::message::HubAddress;
 use forge_protocol::{
@@ -144,7 +144,8 @@ fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
 fn save(response: forge_protocol::Enrolled, dialled: Vec<HubAddress>, data: &Path) -> Result<Enrolled, EnrolError> {
     let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
     let hubs = if hubs.is_empty() { dialled } else { hubs };
-    Stored { agent, provider, cluster, hubs, position: 0, chain: signing::START }.save(data)?;
+    Stored { agent, provider, cluster, hubs, incarnation: EventIndex(0), position: 0, chain: signing::START }
+        .save(data)?;
     Ok(Enrolled { agent, provider })
 }
 

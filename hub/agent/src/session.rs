@@ -7,7 +7,7 @@ use forge_event::limits::{GRACE_MS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
-use forge_protocol::message::{Assign, Checkpoint, HubAddress};
+use forge_protocol::message::{Assign, Checkpoint, HubAddress, Welcome};
 use forge_protocol::{
     AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, HubToAgent, Now, frame,
 };
@@ -72,6 +72,9 @@ pub trait Host: Send {
 
     /// Called when the agent starts to shut down.
     fn draining(&mut self) {}
+
+    /// Persists the epoch and incarnation of a session that has started.
+    fn save_session(&mut self, _: &Welcome) {}
 
     /// Called when a session starts, with the current hub addresses.
     fn connected(&mut self, hubs: &[HubAddress]);
@@ -177,13 +180,17 @@ async fn open<'a, C: Connection, H: Host>(
         Ok((send, control, first))
     };
     let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
-    let (send, control, first) =
-        response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())))?;
+    let response = response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())));
+    if !matches!(response, Ok(_) | Err(End::Closed { code: CloseCode::Duplicate, .. })) {
+        agent.machine.handle_unanswered();
+    }
+    let (send, control, first) = response?;
     let HubToAgent::Welcome(welcome) = first else { return Err(End::Protocol("expected Welcome".into())) };
     let now = agent.now();
     for lease in agent.machine.handle_welcome(&welcome, now).map_err(End::Chain)? {
         agent.host.cancel(lease);
     }
+    agent.host.save_session(&welcome);
     agent.host.connected(&welcome.hubs);
     tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session established");
     let report_at = Instant::now() + PROGRESS_INTERVAL;

@@ -1,7 +1,7 @@
 //! The agent's data directory, which contains `agent.key` and `agent.toml`.
 
 use forge_event::digest::{hex, unhex};
-use forge_event::{AgentId, Digest, ProviderId};
+use forge_event::{AgentId, Digest, EventIndex, ProviderId};
 use forge_protocol::HubAddress;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -34,6 +34,8 @@ pub struct Stored {
     pub cluster: Digest,
     /// Known hubs.
     pub hubs: Vec<HubAddress>,
+    /// The incarnation of the cluster that the chain belongs to.
+    pub incarnation: EventIndex,
     /// The length of the chain of acknowledged results; `chain` is its hash.
     pub position: u64,
     pub chain: [u8; 32],
@@ -45,6 +47,7 @@ struct AgentFile {
     agent: String,
     provider: String,
     cluster: String,
+    incarnation: u64,
     position: u64,
     chain: String,
     hub: Vec<HubEntry>,
@@ -81,6 +84,7 @@ impl Stored {
             provider: file.provider.parse().map_err(|e| damaged(format!("{e}")))?,
             cluster: Digest(key(&file.cluster)?),
             hubs: hubs.collect::<Result<_, _>>()?,
+            incarnation: EventIndex(file.incarnation),
             position: file.position,
             chain: key(&file.chain)?,
         })
@@ -96,6 +100,7 @@ impl Stored {
             agent: self.agent.to_string(),
             provider: self.provider.to_string(),
             cluster: self.cluster.hex(),
+            incarnation: self.incarnation.0,
             position: self.position,
             chain: hex(&self.chain),
             hub: self.hubs.iter().map(hub).collect(),
@@ -128,6 +133,7 @@ mod tests {
             provider: ProviderId(12),
             cluster: Digest([3; 32]),
             hubs: vec![HubAddress { address: "127.0.0.1:7401".into(), public_key: [9; 32] }],
+            incarnation: EventIndex(1_000_043),
             position: 300,
             chain: [7; 32],
         };

@@ -24,6 +24,8 @@ pub(crate) struct Work {
     kinds: Vec<String>,
     queue: RunQueue,
     running: BTreeMap<LeaseId, ShardHost>,
+    /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
+    successors: BTreeMap<LeaseId, Assign>,
     pub running_file: RunningFile,
     /// Cloned for each compute task.
     report_sender: mpsc::Sender<ShardEvent>,
@@ -50,6 +52,7 @@ impl Work {
             kinds: config.kinds.clone(),
             queue: RunQueue::new(capacity),
             running: BTreeMap::new(),
+            successors: BTreeMap::new(),
             running_file,
             report_sender,
             reports,
@@ -79,6 +82,10 @@ impl Work {
     }
 
     fn accept(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        if self.running.contains_key(&assign.lease) {
+            self.successors.insert(assign.lease, assign);
+            return None;
+        }
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
@@ -97,6 +104,7 @@ impl Work {
     /// Stops a shard, or drops it if it has not started.
     pub(crate) fn cancel(&mut self, lease: LeaseId) {
         self.queue.withdraw(lease);
+        self.successors.remove(&lease);
         if let Some(host) = self.running.get(&lease) {
             host.cancel();
         }
@@ -107,6 +115,9 @@ impl Work {
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {
             let report = self.reports.recv().await.expect("`self` holds a sender");
+            if matches!(report, ShardEvent::Checkpoint { lease, .. } if self.successors.contains_key(&lease)) {
+                continue;
+            }
             let ShardEvent::Ended(lease, ref outcome) = report else { return report };
             let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
             self.queue.finish(lease);
@@ -117,6 +128,9 @@ impl Work {
                 return report;
             }
             self.count(|counts| counts.cancelled += 1);
+            if let Some(outcome) = self.successors.remove(&lease).and_then(|assign| self.start(assign)) {
+                return ShardEvent::Ended(lease, outcome);
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Top-level commands and global options.
 
-use crate::commands::{agents, blob, cluster, context, job, key, ledger, local, log, project, provider};
+use crate::commands::{agents, backup, blob, cluster, context, job, key, ledger, local, log, project, provider};
 use crate::output::{Color, Format};
 use crate::time::point_in_time;
 use clap::{Args, Parser, Subcommand};
@@ -95,6 +95,9 @@ pub enum Command {
         #[command(subcommand)]
         verb: Option<cluster::Verb>,
     },
+    /// Back up the cluster, and verify or restore backups
+    #[command(subcommand)]
+    Backup(backup::Verb),
     /// Manage the cluster's agents and their trust levels
     Agents {
         #[command(subcommand)]

@@ -74,12 +74,20 @@ impl Client {
     /// # Errors
     /// Fails if the hub rejects the request, no node responds, the file cannot be written, or the digest differs.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64, Failure> {
+        self.download(&format!("/v1/blobs/{digest}"), digest, file).await
+    }
+
+    /// Like [`Client::get_blob`], for any `path` that serves the contents with this digest.
+    ///
+    /// # Errors
+    /// See [`Client::get_blob`].
+    pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64, Failure> {
         let partial = file.with_file_name(format!(".forge-{}-{}.part", std::process::id(), &digest.hex()[..16]));
         let (mut hasher, mut at) = (blake3::Hasher::new(), 0u64);
         let mut out = tokio::fs::File::create(&partial).await.map_err(|e| file_failure(&partial, &e))?;
         let received = self.at_any_node(RESPONSE_TIMEOUT, async |failed_count| {
             let before = at;
-            let received = self.resume_download(digest, &mut out, &mut hasher, &mut at).await;
+            let received = self.resume_download(path, &mut out, &mut hasher, &mut at).await;
             if at > before {
                 *failed_count = 0;
             }
@@ -100,12 +108,12 @@ impl Client {
 
     async fn resume_download(
         &self,
-        digest: &Digest,
+        path: &str,
         out: &mut tokio::fs::File,
         hasher: &mut blake3::Hasher,
         at: &mut u64,
     ) -> Result<(), Failure> {
-        let mut request = self.request_to_current_node(Method::GET, &format!("/v1/blobs/{digest}"));
+        let mut request = self.request_to_current_node(Method::GET, path);
         if *at > 0 {
             request = request.header("range", format!("bytes={at}-"));
         }

@@ -1,5 +1,7 @@
 //! Black-box tests that drive the binary as a script would: exit codes, output, and the cluster lifecycle.
 
+#[path = "cli/backup.rs"]
+mod backup;
 #[path = "cli/daemon.rs"]
 mod daemon;
 #[path = "cli/fleet.rs"]

@@ -83,6 +83,9 @@ pub enum ChainFault {
 #[derive(Clone, Debug)]
 pub struct AgentSession {
     agent: AgentId,
+    incarnation: EventIndex,
+    /// See [`Hello::epoch`].
+    epoch: Option<Epoch>,
     position: u64,
     chain: [u8; 32],
     /// Results acknowledged out of order, waiting for earlier positions.
@@ -106,6 +109,8 @@ impl AgentSession {
     pub fn new(agent: AgentId, position: u64, chain: [u8; 32]) -> Self {
         AgentSession {
             agent,
+            incarnation: EventIndex(0),
+            epoch: None,
             position,
             chain,
             early: BTreeMap::new(),
@@ -123,6 +128,11 @@ impl AgentSession {
     /// Sets the shards that the previous process was running when it crashed, in ascending order.
     pub fn after_crash(self, crashed: Vec<LeaseId>) -> Self {
         AgentSession { crashed, ..self }
+    }
+
+    /// Sets the incarnation and epoch of the agent's last session, which lets the hub detect copies of the agent.
+    pub fn after_session(self, incarnation: EventIndex, epoch: Epoch) -> Self {
+        AgentSession { incarnation, epoch: Some(epoch), ..self }
     }
 
     /// Returns the leases that are neither cancelled nor acknowledged, in ascending order.
@@ -161,6 +171,8 @@ impl AgentSession {
             held: Vec::new(),
             unacknowledged: Vec::new(),
             crashed: self.crashed.clone(),
+            incarnation: self.incarnation,
+            epoch: self.epoch,
         };
         // The hub never grants an agent more than `PRESENTED_MAX` leases.
         for (lease, held) in self.held.iter().take(PRESENTED_MAX) {
@@ -172,13 +184,20 @@ impl AgentSession {
         hello
     }
 
+    /// Handles a `Hello` that got no `Welcome`, but may have started a session in the log all the same.
+    pub fn handle_unanswered(&mut self) {
+        self.epoch = self.epoch.map(|epoch| epoch.saturating_add(1));
+    }
+
     /// Handles the start of a session. Returns the attempts to stop.
     ///
     /// # Errors
     /// [`ChainFault`]: the agent must close the connection and stop.
     pub fn handle_welcome(&mut self, welcome: &Welcome, now: Now) -> Result<Vec<LeaseId>, ChainFault> {
+        // The hub has lost the end of its log, so it may grant the same leases again for different work.
+        let is_recovered = welcome.incarnation != self.incarnation;
         let mut live = Vec::new();
-        for (lease, state) in &welcome.leases {
+        for (lease, state) in welcome.leases.iter().filter(|_| !is_recovered) {
             match state {
                 LeaseState::Live => live.push(*lease),
                 LeaseState::Recorded { position, .. } => self.record(*lease, *position)?,
@@ -197,11 +216,13 @@ impl AgentSession {
         self.advance(now);
         if (self.position, self.chain) != (welcome.position, welcome.chain) {
             // A restarted agent remembers its chain only up to the last save, so it adopts the hub's longer one.
-            if self.had_session || welcome.position <= self.position {
+            if !is_recovered && (self.had_session || welcome.position <= self.position) {
                 return Err(ChainFault::Differs { own_position: self.position, hub_position: welcome.position });
             }
             (self.position, self.chain) = (welcome.position, welcome.chain);
         }
+        self.incarnation = welcome.incarnation;
+        self.epoch = self.epoch.and(Some(welcome.epoch));
         self.early.clear();
         self.crashed.clear();
         self.had_session = true;
@@ -339,7 +360,7 @@ mod tests {
     }
 
     fn welcome(position: u64, chain: [u8; 32], leases: Vec<(LeaseId, LeaseState)>) -> Welcome {
-        Welcome { epoch: 1, position, chain, signed: position, leases, hubs: vec![] }
+        Welcome { epoch: 1, position, chain, signed: position, leases, hubs: vec![], incarnation: EventIndex(0) }
     }
 
     fn up() -> AgentSession {
@@ -409,6 +430,22 @@ mod tests {
         let response = agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(2));
         assert_eq!(response, Err(ChainFault::Differs { own_position: 1, hub_position: 0 }));
         assert_eq!(agent.poll_signature(Now(1000)), None);
+    }
+
+    #[test]
+    fn new_incarnation_replaces_the_chain_and_ends_all_leases() {
+        let mut agent = up();
+        (1..=3).for_each(|s| deliver(&mut agent, s));
+        agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
+        agent.handle_ack(lease(2), 2, Now(1)).expect("ack");
+        agent.handle_assign(lease(4));
+        agent.handle_disconnected();
+        let restored = Welcome { incarnation: EventIndex(900), signed: 0, ..welcome(1, chain_over(&[1]), vec![]) };
+        assert_eq!(agent.handle_welcome(&restored, Now(2)), Ok(vec![lease(3), lease(4)]));
+        assert_eq!(agent.poll_signature(Now(2)), Some(SignatureDue { upto: 1, head: chain_over(&[1]) }));
+        assert_eq!(agent.handle_assign(lease(3)), AssignAction::Run, "the old result must not be sent");
+        let shorter = Welcome { position: 0, chain: signing::START, ..restored };
+        assert!(agent.handle_welcome(&shorter, Now(3)).is_err(), "an incarnation excuses a shorter chain only once");
     }
 
     #[test]

@@ -24,10 +24,12 @@ pub enum CloseCode {
     ChainFault = 8,
     /// The agent was removed from the cluster, and the reason phrase says why. Do not reconnect.
     Removed = 9,
+    /// The agent is an outdated copy of one that is connected. Retry briefly, in case that session is about to time out.
+    Duplicate = 10,
 }
 
 impl CloseCode {
-    pub const ALL: [CloseCode; 10] = [
+    pub const ALL: [CloseCode; 11] = [
         CloseCode::Done,
         CloseCode::Protocol,
         CloseCode::Unknown,
@@ -38,6 +40,7 @@ impl CloseCode {
         CloseCode::Cancelled,
         CloseCode::ChainFault,
         CloseCode::Removed,
+        CloseCode::Duplicate,
     ];
 
     /// Returns `None` for an unknown number, which should be treated as [`CloseCode::Unavailable`].
@@ -62,6 +65,7 @@ impl CloseCode {
             CloseCode::Cancelled => "attempt cancelled",
             CloseCode::ChainFault => "result chain mismatch",
             CloseCode::Removed => "the agent was removed",
+            CloseCode::Duplicate => "another copy of this agent is connected",
         }
     }
 }

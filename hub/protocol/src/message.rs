@@ -100,6 +100,11 @@ pub struct Hello {
     pub unacknowledged: Vec<(LeaseId, Digest)>,
     /// The shards that were running when the agent's previous process crashed, in ascending order.
     pub crashed: Vec<LeaseId>,
+    /// The [`Welcome::incarnation`] that the agent's chain and leases belong to; 0 for a new agent.
+    pub incarnation: EventIndex,
+    /// The highest epoch that the agent can have been given. If the hub's is higher, the agent is a copy or was rolled
+    /// back. `None` skips this check.
+    pub epoch: Option<Epoch>,
 }
 
 /// The hub's confirmation that the session has started.
@@ -114,6 +119,9 @@ pub struct Welcome {
     /// The state of every lease in [`Hello`]: first `held`, then `unacknowledged`.
     pub leases: Vec<(LeaseId, LeaseState)>,
     pub hubs: Vec<HubAddress>,
+    /// Changes when the cluster is recovered or restored. If it differs from the one in [`Hello`], `leases` is empty,
+    /// and the agent discards its leases and adopts this chain.
+    pub incarnation: EventIndex,
 }
 
 /// The state of a lease that a reconnecting agent listed.

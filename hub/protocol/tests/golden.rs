@@ -32,6 +32,8 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         chain: [1; 32],
         held: vec![lease()],
         crashed: vec![LeaseId { shard: 19, ..lease() }],
+        incarnation: EventIndex(1_000_043),
+        epoch: Some(4),
         unacknowledged: vec![(LeaseId { shard: 18, ..lease() }, Digest([2; 32]))],
     };
     vec![
@@ -63,7 +65,15 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         (lease(), LeaseState::Recorded { position: 301, outcome: ResultOutcome::Voided }),
         (lease(), LeaseState::Ended(EndReason::JobEnded)),
     ];
-    let welcome = Welcome { epoch: 5, position: 301, chain: [7; 32], signed: 256, leases, hubs: hubs() };
+    let welcome = Welcome {
+        epoch: 5,
+        position: 301,
+        chain: [7; 32],
+        signed: 256,
+        leases,
+        hubs: hubs(),
+        incarnation: EventIndex(1_000_043),
+    };
     let assign = Assign {
         resources: forge_event::Resources::one_core(1 << 30),
         lease: lease(),

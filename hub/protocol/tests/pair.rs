@@ -101,6 +101,7 @@ impl Leader {
             signed: self.signed,
             leases: leases.collect(),
             hubs: vec![],
+            incarnation: EventIndex(0),
         }
     }
 }

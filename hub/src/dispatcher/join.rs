@@ -62,7 +62,11 @@ pub(super) async fn join<C: Connection>(
         return Err(CloseCode::Protocol);
     }
     let (slots, capabilities) = (hello.slots, capabilities(hello.capabilities.clone()));
-    let crashed = hello.crashed.clone();
+    let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
+    if is_same_incarnation {
+        check_for_copies(hub, &hello)?;
+    }
+    let crashed = if is_same_incarnation { hello.crashed.clone() } else { Vec::new() };
     let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed }).await;
     let index = match committed {
         Ok(committed) => committed.index,
@@ -83,6 +87,23 @@ pub(super) async fn join<C: Connection>(
     // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
     Ok(Joined { agent, epoch, index, control, send, registered, position, slots })
+}
+
+/// Detects an agent that has missed one of its own sessions, because its data directory is a copy or was rolled back.
+///
+/// It is turned away while the more recent copy is connected, so that the two cannot keep evicting each other.
+fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
+    let agent = hello.agent;
+    let known = hub.read(|world| world.agents.get(agent).map(|known| (known.epoch, known.session.is_some())));
+    let Some((_, is_connected)) = known.filter(|(epoch, _)| hello.epoch.is_some_and(|own| own < *epoch)) else {
+        return Ok(());
+    };
+    if is_connected {
+        tracing::warn!(%agent, "rejected a copy of an agent that is already connected");
+        return Err(CloseCode::Duplicate);
+    }
+    tracing::warn!(%agent, "resynchronising an agent whose data directory looks copied or rolled back");
+    Ok(())
 }
 
 /// Strips control characters from agent-supplied strings, which end up in users' terminals.
@@ -119,13 +140,15 @@ fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Optio
         let known = world.agents.get(agent)?;
         known.session.filter(|s| s.joined == index && s.node == hub.node())?;
         let chain = &world.aggregation.chains()[agent];
+        let incarnation = world.cluster.incarnation();
         Some(Welcome {
             epoch: known.epoch,
             position: chain.position(),
             chain: chain.head,
             signed: chain.signed,
-            leases: lease_states(world, agent, hello),
+            leases: if hello.incarnation == incarnation { lease_states(world, agent, hello) } else { Vec::new() },
             hubs: super::hubs(world),
+            incarnation,
         })
     })
 }

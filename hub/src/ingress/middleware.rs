@@ -39,7 +39,7 @@ pub enum RequestKind {
     Short,
     /// A long poll or a log export.
     LongPoll,
-    /// A blob upload or download.
+    /// A blob upload or download, or part of a backup.
     Transfer,
 }
 
@@ -48,7 +48,8 @@ impl RequestKind {
         let mut preferences = headers.get_all("prefer").iter().filter_map(|p| p.to_str().ok());
         let mut parameters = uri.query().unwrap_or_default().split('&');
         // The dashboard uploads to `/files`.
-        if matches!(uri.path(), "/v1/blobs" | "/files") || uri.path().starts_with("/v1/blobs/blake3:") {
+        let is_backup = uri.path().starts_with("/v1/backup");
+        if is_backup || matches!(uri.path(), "/v1/blobs" | "/files") || uri.path().starts_with("/v1/blobs/blake3:") {
             RequestKind::Transfer
         } else if preferences.any(|p| p.contains("wait"))
             || parameters.any(|p| p.starts_with("wait="))

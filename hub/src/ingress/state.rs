@@ -8,6 +8,7 @@ use super::rate_limits::RateLimits;
 use crate::budget::{Budget, Class, Lane, Permit};
 use crate::cluster::peers::Peers;
 use crate::handle::Hub;
+use crate::storage::backup::BackupSource;
 use crate::storage::blobs::BlobStore;
 use crate::storage::history::History;
 use crate::storage::past::PastStates;
@@ -46,6 +47,8 @@ pub struct Services {
     pub hub: Hub,
     pub peers: Peers,
     pub blobs: BlobStore,
+    /// `None` for an exported log.
+    pub backups: Option<BackupSource>,
     pub budget: Budget,
     pub history: History,
     pub past: Arc<PastStates>,

@@ -36,6 +36,8 @@ const REQUIRED_FILES: [(&str, &str); 5] = [
     ("log/raft.redb", "it holds the Raft log, including every write this node has acknowledged"),
     ("log/raft.journal", "it holds the most recent log entries"),
 ];
+/// The files that a backup copies as they are.
+pub(super) const BACKUP_FILES: [&str; 4] = ["node.toml", IDENTITY_FILE, CA_FILE, CA_KEY_FILE];
 const SECRETS: [&str; 4] = [IDENTITY_FILE, CA_KEY_FILE, ADMIN_KEY_FILE, "node.toml"];
 
 #[derive(Debug, thiserror::Error)]
@@ -147,7 +149,9 @@ impl RecoveryAdvice {
                 vec![replace, format!("if this was the only node: {recover}")],
             ),
             None => {
-                let backup = format!("if this was the only node: restore the missing data from a backup of {dir}");
+                let backup = format!(
+                    "if this was the only node: put the missing data back into {dir}, or use `forge backup restore`"
+                );
                 let fix = vec![replace, backup];
                 (format!("nothing in {dir} was modified, and {others}"), fix)
             }

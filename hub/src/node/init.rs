@@ -185,7 +185,7 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
     Err(last)
 }
 
-fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
+pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
     NodeFile {
         format: FORMAT,
         node,
@@ -209,7 +209,7 @@ fn seed(member: &SeedNode) -> Seed {
 }
 
 /// A guard that removes everything created in a new data directory unless [`NewDir::keep`] is called.
-struct NewDir {
+pub(super) struct NewDir {
     dir: PathBuf,
     /// Entries that already existed.
     before: BTreeSet<OsString>,
@@ -221,7 +221,7 @@ struct NewDir {
 impl NewDir {
     /// # Errors
     /// Fails if the directory already contains a node or cannot be listed.
-    fn new(dir: &Path) -> Result<NewDir, InitError> {
+    pub fn new(dir: &Path) -> Result<NewDir, InitError> {
         if holds_a_node(dir) {
             return Err(InitError::Taken(dir.to_owned()));
         }
@@ -235,7 +235,7 @@ impl NewDir {
         Ok(NewDir { dir: dir.to_owned(), before, created, keep: false })
     }
 
-    fn keep(mut self) {
+    pub fn keep(mut self) {
         self.keep = true;
     }
 }

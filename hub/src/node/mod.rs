@@ -1,6 +1,7 @@
 //! Node startup and shutdown: opens the data directory and wires the subsystems together.
 
 pub mod addresses;
+pub mod admin_key;
 pub mod certificates;
 pub mod config;
 pub mod core;
@@ -9,8 +10,10 @@ pub mod exported;
 pub mod free_port;
 pub mod init;
 pub mod log_thread;
+pub mod offline;
 mod os_limits;
 pub mod recover;
+pub mod restore;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +33,7 @@ use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
 use crate::handle::retired::RetiredJobs;
 use crate::ingress::{self, RestLimits, RestTls, Services};
+use crate::storage::backup::BackupSource;
 use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
 use crate::storage::kv::{self, Kv};
@@ -180,6 +184,7 @@ impl Node {
             hub: hub.clone(),
             peers: peers.clone(),
             blobs: blobs.clone(),
+            backups: Some(BackupSource::new(hub.clone(), dir.into(), &data_dir::BACKUP_FILES, dir.join(LOG_DIR))),
             history: History::new(hub.clone(), kv.clone()),
             past: PastStates::new(hub.clone(), budget.clone()),
             budget,
@@ -196,6 +201,7 @@ impl Node {
         tasks.spawn(run_until(stop.clone(), peers.poll()));
         tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
         tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
+        tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
         tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
         let (owner, cluster_name, ca) = (hub.clone(), file.cluster_name.clone(), certificates.ca.subscribe());
         tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| {

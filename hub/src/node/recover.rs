@@ -1,40 +1,34 @@
 //! Disaster recovery: restarts a cluster from a single node after quorum has been permanently lost.
 //!
-//! History, keys and accounts are preserved, and all other nodes are removed. If one of them comes back, this node
-//! rejects its connections and tells it to shut down (see `cluster::removal`).
+//! History, keys and accounts are preserved, and the cluster starts a new incarnation without the other nodes. If one of
+//! them comes back, this node rejects its connections and tells it to shut down (see `cluster::removal`).
 
 use super::config::{ConfigError, NodeFile};
 use super::data_dir::{IDENTITY_FILE, LOG_DIR, write_private};
 use super::init::NoPeers;
+use super::offline::{OfflineError, OfflineLog};
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
 use crate::handle::committed::CommittedWorld;
-use crate::handle::retired::RetiredJobs;
-use crate::handle::{ReplyTo, Request};
-use crate::sequencer::{self, Sequencer};
 use crate::storage::blobs::{self, BlobDir};
-use crate::telemetry::metrics::Metrics;
-use forge_adapters::Registry;
-use forge_event::{Digest, EventIndex, Fact, NodeId, NodeRemoved, RequestOrigin, Scope, Timestamp};
+use forge_event::{ClusterRecovered, Digest, EventIndex, Fact, NodeId, Timestamp};
 use forge_log::files::rewrite;
-use forge_log::{Log, OpenError, Options, POISON_FILE, RaftLog, make_sole_voter};
+use forge_log::{OpenError, Options, POISON_FILE, make_sole_voter};
 use forge_network::{Identity, IdentityError, QuicTransport};
-use forge_projections::{Command, CommandError};
-use futures::StreamExt;
+use forge_projections::World;
 use futures::future::join_all;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
 /// Marker file that exists while a recovery is in progress.
 const MARK_FILE: &str = "recovering";
-/// Timeout for each step, such as replaying the log.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A new incarnation skips this many indices for each millisecond since the last surviving event. No cluster sustains
+/// 100,000 events per second, so that is more than the lost events, or any other incarnation, can have used.
+const SKIPPED_PER_MS: u64 = 100;
+/// Skipped in addition, to cover bursts and clock skew.
+const SKIPPED_MIN: u64 = 1_000_000;
 
 /// The outcome of a recovery.
 #[derive(Clone, Debug)]
@@ -45,6 +39,8 @@ pub struct Recovered {
     /// The last event on this node, and its time. Any later events are lost, even acknowledged ones.
     pub last: EventIndex,
     pub at: Timestamp,
+    /// The index at which the log continues.
+    pub incarnation: EventIndex,
     /// Number of recorded blobs that this node does not have.
     pub blobs_missing: u64,
     /// Whether part of the log's history is missing on this node.
@@ -59,9 +55,14 @@ pub enum RecoverError {
     Address(#[from] super::addresses::AddressError),
     #[error("failed to load the node's key")]
     Identity(#[from] IdentityError),
-    #[error("failed to open the log; if the node is running, stop it first")]
-    Log(#[from] OpenError),
-    #[error("{0} is the only voter and does not need recovery; start it with `forge hub run`")]
+    #[error("the node is running; stop it first")]
+    Running,
+    #[error(transparent)]
+    Offline(OfflineError),
+    #[error(
+        "{0} is the only voter and does not need recovery; start it with `forge hub run`. If its data directory was \
+         rolled back, rerun with --force-i-understand"
+    )]
     NothingLost(NodeId),
     #[error(
         "other nodes are still reachable: {}. Start this node with `forge hub run` so that they can form a quorum. \
@@ -77,14 +78,14 @@ pub enum RecoverError {
     CopiesLive(Vec<(NodeId, String)>),
     #[error("failed to open a UDP port to check whether the other nodes are reachable")]
     Probe(#[source] io::Error),
-    #[error("this node's data contains no valid API key with the cluster:admin scope")]
-    NoKey,
     #[error("cannot access {path}")]
     File { path: PathBuf, source: io::Error },
-    #[error("timed out {what}; run the command again")]
-    Deadline { what: &'static str },
-    #[error("failed to remove {node} from the cluster: {reason:?}; run the command again")]
-    NotRemoved { node: NodeId, reason: CommandError },
+}
+
+impl From<OfflineError> for RecoverError {
+    fn from(error: OfflineError) -> RecoverError {
+        if error.is_node_running() { RecoverError::Running } else { RecoverError::Offline(error) }
+    }
 }
 
 /// Makes this node the sole member of its cluster. The node must not be running.
@@ -136,12 +137,13 @@ async fn make_only_member(
 ) -> Result<Recovered, RecoverError> {
     let (node, addresses) = (file.node(dir)?, file.addresses()?);
     let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
-    let (log, committed) = open(node, dir).await?;
-    let mut others = committed.read(SeedNode::all);
+    let offline = OfflineLog::open(node, dir).await?;
+    let mut others = offline.committed.read(SeedNode::all);
     others.retain(|other| other.node != node);
-    let is_alone = log.status().members.iter().filter(|m| m.voter).all(|m| m.node == node);
-    log.shutdown().await;
-    if is_alone && !*changed && !failed {
+    let is_alone = offline.is_sole_voter();
+    offline.log.shutdown().await;
+    drop(offline);
+    if is_alone && !*changed && !failed && !force {
         return Err(RecoverError::NothingLost(node));
     }
     let live = if force { Vec::new() } else { reachable(identity, file.listen.peers, &others).await? };
@@ -151,54 +153,42 @@ async fn make_only_member(
     let mark = dir.join(MARK_FILE);
     set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;
     *changed = true;
-    make_sole_voter(Options::production(node, dir.join(LOG_DIR)), addresses.peers).await.map_err(OpenError::Store)?;
+    let made = make_sole_voter(Options::production(node, dir.join(LOG_DIR)), addresses.peers).await;
+    made.map_err(|error| OfflineError::Log(OpenError::Store(error)))?;
 
-    let (log, committed) = open(node, dir).await?;
-    let removed = remove(node, &log, &committed).await;
-    let status = log.status();
-    let history_missing =
-        status.incomplete || !status.damaged.is_empty() || (failed && !history_is_readable(&log).await);
-    log.shutdown().await;
-    let (removed, last, at) = removed?;
-    let blobs_missing = if file.blobs.is_some() { 0 } else { missing_blobs(dir, &committed)? };
-    Ok(Recovered { node, removed, last, at, blobs_missing, history_missing })
+    let offline = OfflineLog::open(node, dir).await?;
+    let recovered = async {
+        let world = offline.lead().await?;
+        let (last, at) = (EventIndex(world.head.events), world.at);
+        let (incarnation, removed) = new_incarnation(&offline, world, Vec::new()).await?;
+        let status = offline.log.status();
+        // After a storage failure, it cannot be assumed that every event is readable.
+        let history_missing =
+            status.incomplete || !status.damaged.is_empty() || (failed && !offline.history_is_readable().await);
+        let blobs_missing = if file.blobs.is_some() { 0 } else { missing_blobs(dir, &offline.committed)? };
+        Ok(Recovered { node, removed, last, at, incarnation, blobs_missing, history_missing })
+    };
+    let recovered = recovered.await;
+    offline.log.shutdown().await;
+    recovered
 }
 
-/// Returns whether every event is readable, which cannot be assumed after a storage failure.
-async fn history_is_readable(log: &Arc<dyn Log>) -> bool {
-    let mut history = log.read(EventIndex(log.pruned().0 + 1));
-    while let Some(batch) = history.next().await {
-        if batch.is_err() {
-            return false;
-        }
-    }
-    true
+/// Commits `cluster.recovered` and then `facts`. Returns the incarnation and the nodes that it removed.
+pub(super) async fn new_incarnation(
+    offline: &OfflineLog,
+    world: World,
+    mut facts: Vec<Fact>,
+) -> Result<(EventIndex, Vec<NodeId>), OfflineError> {
+    let (node, wall) = (offline.log.status().node, Clock::system().now());
+    let incarnation = EventIndex(world.head.events + SKIPPED_MIN + wall.since(world.at).0 * SKIPPED_PER_MS);
+    let removed = world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect();
+    facts.insert(0, ClusterRecovered { node, wall, incarnation }.into());
+    offline.commit(world, facts).await.map(|_| (incarnation, removed))
 }
 
 /// Returns whether a recovery of this directory was interrupted.
 pub fn is_unfinished(dir: &Path) -> bool {
     dir.join(MARK_FILE).exists()
-}
-
-/// Opens the log offline and waits until all committed entries have been applied.
-async fn open(node: NodeId, dir: &Path) -> Result<(Arc<dyn Log>, Arc<CommittedWorld>), RecoverError> {
-    let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(dir).map_err(OpenError::Store)?));
-    let (_links, inbox) = mpsc::channel(1);
-    let options = Options::production(node, dir.join(LOG_DIR));
-    let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
-    let log: Arc<dyn Log> = log;
-    committed.rebuild_retired(&*log).await.map_err(OpenError::Store)?;
-    let read = async {
-        // Raft publishes its membership shortly after starting.
-        while log.status().members.is_empty() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        log.wait_applied(log.status().committed.unwrap_or(0)).await
-    };
-    match tokio::time::timeout(STEP_TIMEOUT, read).await {
-        Ok(true) => Ok((log, committed)),
-        _ => Err(RecoverError::Deadline { what: "replaying the log" }),
-    }
 }
 
 /// Returns the other nodes that respond at their last known address with the expected key.
@@ -215,58 +205,6 @@ async fn reachable(
     let live = join_all(asked).await.into_iter().flatten().collect();
     transport.close();
     Ok(live)
-}
-
-/// Becomes leader and records the removal of the other nodes. Returns those nodes and the previous end of the log.
-async fn remove(
-    node: NodeId,
-    log: &Arc<dyn Log>,
-    committed: &Arc<CommittedWorld>,
-) -> Result<(Vec<NodeId>, EventIndex, Timestamp), RecoverError> {
-    let mut role = log.role();
-    let late = RecoverError::Deadline { what: "waiting to become leader" };
-    let leads = tokio::time::timeout(STEP_TIMEOUT, role.wait_for(|r| r.leads().is_some())).await;
-    let Some(end) = leads.ok().and_then(Result::ok).and_then(|r| r.leads()) else { return Err(late) };
-    if !matches!(tokio::time::timeout(STEP_TIMEOUT, log.wait_applied(end)).await, Ok(true)) {
-        return Err(late);
-    }
-    let (last, at, clock) = (committed.applied(), committed.read(|w| w.at), Clock::system());
-    let last = *last.borrow();
-    let key = committed.read(|w| {
-        let now = clock.now().max(w.at);
-        w.tenants.keys().find(|(_, key)| key.is_live(now) && key.has(Scope::ClusterAdmin)).map(|(id, _)| id)
-    });
-    let by = RequestOrigin { key: Some(key.ok_or(RecoverError::NoKey)?), idempotency: None, request: None };
-    let others: Vec<NodeId> =
-        committed.read(|w| w.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
-    let (requests, waiting) = mpsc::channel(1);
-    let stop = CancellationToken::new();
-    let sequencing = tokio::spawn(sequencer::run(Sequencer {
-        node,
-        log: log.clone(),
-        committed: committed.clone(),
-        clock,
-        adapters: &Registry,
-        metrics: Arc::new(Metrics::default()),
-        requests: waiting,
-        transport: Arc::new(NoPeers),
-        stop: stop.clone(),
-    }));
-    let mut removed = Ok(());
-    for other in &others {
-        let (response, receiver) = oneshot::channel();
-        let fact = Fact { origin: Some(by), event: NodeRemoved { node: *other }.into() };
-        // The sequencer runs until `stop` is cancelled, so this cannot fail.
-        let _ = requests.send(Request { command: Command::Fact(fact), reply: ReplyTo::Channel(response) }).await;
-        let response = tokio::time::timeout(STEP_TIMEOUT, receiver).await.ok().and_then(Result::ok);
-        if let Err(reason) = response.unwrap_or(Err(CommandError::Unknown)) {
-            removed = Err(RecoverError::NotRemoved { node: *other, reason });
-            break;
-        }
-    }
-    stop.cancel();
-    let _ = sequencing.await;
-    removed.map(|()| (others, last, at))
 }
 
 fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverError> {

@@ -5,6 +5,8 @@ use super::config::{Listen, NodeFile};
 use super::data_dir::FORMAT;
 use super::init::{self, Founded, Settings};
 use super::recover::recover;
+use super::restore::{self, RestoreError};
+use crate::storage::backup::{BackupFolder, BackupSource};
 use crate::storage::past::Moment;
 use forge_event::{Fact, ProjectCreated, RequestOrigin};
 use forge_projections::Command;
@@ -59,4 +61,33 @@ async fn past_states_match_the_live_states() {
         assert!(then.at == *at && then.head.events >= digest.index.0);
     }
     node.drain().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_with_a_snapshot_restores_later_events_too() {
+    let (dir, founded) = new_cluster().await;
+    let key = forge_api::key::parse(&founded.admin_key).expect("parse admin key").id;
+    let origin = Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
+    let node = Node::start(dir.path(), NodeFile::load(dir.path()).expect("load node.toml")).await.expect("start node");
+    for name in ["before", "after"] {
+        node.hub.log().snapshot().await.expect("take snapshot");
+        let project = ProjectCreated { name: name.into(), quota: None, weight: 100 };
+        node.hub.command(Command::Fact(Fact { origin, event: project.into() })).await.expect("create project");
+    }
+    let scratch = tempfile::tempdir().expect("create temp dir");
+    let folder = BackupFolder::lock(&scratch.path().join("backups")).expect("lock");
+    let mut receiver = folder.receive().expect("receive");
+    let mut chunks = node.services.backups.as_ref().and_then(BackupSource::start).expect("start backup");
+    while let Some(chunk) = chunks.recv().await {
+        receiver.push(&chunk).expect("unpack");
+    }
+    let mut backup = folder.check(receiver).expect("the backup is complete");
+    assert!(backup.manifest.files.contains_key("snapshot"), "{:?}", backup.manifest);
+    assert_eq!(backup.manifest.state, node.hub.read(|world| world.state_digest().digest.to_string()));
+    node.drain().await;
+
+    restore::verify(&backup, &scratch.path().join("good")).await.expect("the backup leads to that state");
+    backup.manifest.state = backup.manifest.head.clone();
+    let verified = restore::verify(&backup, &scratch.path().join("bad")).await;
+    assert!(matches!(verified, Err(RestoreError::StateDiffers(_))), "{verified:?}");
 }

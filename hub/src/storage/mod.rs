@@ -1,5 +1,6 @@
 //! Storage: blobs, searchable log history, past states and the node-local key-value store.
 
+pub mod backup;
 pub mod blobs;
 pub mod history;
 pub mod kv;

@@ -74,6 +74,9 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::LeaderStarted(e) => line!(info, index, "leader elected", node = %e.node, term = e.term),
         Event::NodeAdmitted(e) => line!(info, index, "node joined", node = %e.node, address = e.addresses.peers),
         Event::NodeLost(e) => line!(warn, index, "node lost; its agents will reconnect to other nodes", node = %e.node),
+        Event::ClusterRecovered(e) => {
+            line!(warn, index, "cluster recovered from one node", node = %e.node, incarnation = e.incarnation.0)
+        }
         Event::NodeRemoved(e) => line!(info, index, "node removed", node = %e.node, key),
         Event::KeyCreated(e) => {
             let created = KeyId::from_event(index);

@@ -52,8 +52,15 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
-    /// Number of events.
+    /// Number of indices that the batch occupies: one per event, plus those that a recovery skips.
     pub fn len(&self) -> u64 {
+        match self.facts.first().map(|fact| &fact.event) {
+            Some(Event::ClusterRecovered(e)) => e.incarnation.0.saturating_sub(self.first().0).max(self.event_count()),
+            _ => self.event_count(),
+        }
+    }
+
+    fn event_count(&self) -> u64 {
         (self.facts.len() + self.decisions.len()) as u64
     }
 
@@ -66,7 +73,12 @@ impl EventBatch {
         EventIndex(self.expected.events.saturating_add(1))
     }
 
-    /// The index of the last event, which precedes [`EventBatch::first`] if the batch is empty.
+    /// The index of the last event. It differs from [`EventBatch::last`] only in the batch of a recovery.
+    pub fn last_event(&self) -> EventIndex {
+        EventIndex(self.expected.events.saturating_add(self.event_count()))
+    }
+
+    /// The last index that the batch occupies, which precedes [`EventBatch::first`] if the batch is empty.
     pub fn last(&self) -> EventIndex {
         EventIndex(self.expected.events.saturating_add(self.len()))
     }

@@ -60,6 +60,18 @@ pub struct NodeLost {
     pub term: Term,
 }
 
+/// The cluster starts a new incarnation from one node's log, whose later events may have been lost. All other nodes are
+/// removed, and all agent sessions end.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ClusterRecovered {
+    pub node: NodeId,
+    /// The node's wall-clock time.
+    pub wall: Timestamp,
+    /// The index at which the next batch starts. It identifies the incarnation. The indices in between are skipped, so
+    /// that the IDs of lost events are never reused.
+    pub incarnation: EventIndex,
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SegmentArchived {
     pub node: NodeId,

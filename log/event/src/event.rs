@@ -78,6 +78,7 @@ events! {
     NodeMoved Fact "node.moved",
     NodeRemoved Fact(ClusterAdmin) "node.removed",
     NodeLost Fact "node.lost",
+    ClusterRecovered Fact "cluster.recovered",
     SegmentArchived Fact "segment.archived",
     LogPruned Fact(ClusterAdmin) "log.pruned",
     StateRooted Decision "state.rooted",

@@ -17,9 +17,9 @@ use crate::files::Files;
 use crate::log::{ReadError, SealedSegment};
 use crate::raft::Metrics;
 use crate::store::LogStore;
-use forge_event::{EventIndex, Head, NodeId};
+use forge_event::{Digest, EventIndex, Head, NodeId};
 use forge_network::Transport;
-use segment::SegmentFile;
+pub(crate) use segment::SegmentFile;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -130,6 +130,18 @@ impl Archive {
 
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
         self.held().intact_segments().filter(|s| !s.is_base()).map(|s| s.sealed).filter(|s| s.last() > after).collect()
+    }
+
+    /// Returns the base, the segments and the partial segment in order, whether or not they are intact.
+    pub(crate) fn files_held(&self) -> Vec<SegmentFile> {
+        let held = self.held();
+        held.segments.iter().chain(&held.partial).cloned().collect()
+    }
+
+    /// Returns the intact file with this digest.
+    pub(crate) fn file_with(&self, digest: &Digest) -> Option<SegmentFile> {
+        let held = self.held();
+        held.intact_segments().chain(&held.partial).find(|file| file.sealed.digest == *digest).cloned()
     }
 
     pub(crate) fn count(&self) -> watch::Receiver<u64> {

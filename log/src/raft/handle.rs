@@ -2,6 +2,7 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
+use crate::backup::{self, BackupSegments, BackupWriter};
 use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
     SnapshotBytes,
@@ -14,13 +15,14 @@ use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
 use forge_event::codec::{BATCH_VERSION, FRAME_HEADER_BYTES, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{EventIndex, Head, NodeId, Term};
+use forge_event::{Digest, EventIndex, Head, NodeId, Term};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -130,6 +132,16 @@ impl Log for RaftLog {
         self.core.archive.pruned()
     }
 
+    fn backup(&self, out: &mut dyn BackupWriter, capture: &mut dyn FnMut(Head) -> bool) -> io::Result<BackupSegments> {
+        let Core { store, archive, machine, progress, backups, .. } = &*self.core;
+        let _running = backups.clone();
+        backup::write((store, archive), (&**machine, progress), out, capture)
+    }
+
+    fn segment_file(&self, digest: &Digest) -> Option<(String, u64)> {
+        self.core.archive.file_with(digest).map(|file| (file.name, file.sealed.bytes))
+    }
+
     fn purge(&self, archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>> {
         let log = self.core.clone();
         Box::pin(within(PURGE_DEADLINE, NotReady::Deadline, async move { log.purge(archived).await }))
@@ -232,7 +244,7 @@ impl Core {
         let snapshot = metrics.borrow_watched().snapshot.map_or(0, |id| id.index);
         let limits = snapshot.checked_sub(self.purge_keep_entries).zip(self.archive.index_of(archived));
         let Some(upto) = limits.map(|(kept, archived)| kept.min(archived)) else { return Ok(()) };
-        if self.store.purged() >= Some(upto) {
+        if self.store.purged() >= Some(upto) || Arc::strong_count(&self.backups) > 1 {
             return Ok(());
         }
         self.raft.trigger().purge_log(upto).await.map_err(|_| NotReady::Stopped)?;

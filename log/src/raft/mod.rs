@@ -76,6 +76,8 @@ struct Core {
     tasks: Mutex<JoinSet<()>>,
     timing: Timing,
     purge_keep_entries: u64,
+    /// Each running backup holds a clone, which keeps the log from being purged.
+    backups: Arc<()>,
 }
 
 impl RaftLog {
@@ -168,6 +170,7 @@ impl RaftLog {
             tasks: Mutex::new(tasks),
             timing,
             purge_keep_entries,
+            backups: Arc::default(),
         };
         let core = Arc::new(core);
         core.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(replicas::follow(Arc::downgrade(&core)));

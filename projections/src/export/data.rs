@@ -119,6 +119,7 @@ event_data! { |e, cx|
     NodeMoved "node.moved" { node: String, addresses: Addresses }
     NodeRemoved "node.removed" { node: String }
     NodeLost "node.lost" { node: String, term: Term }
+    ClusterRecovered "cluster.recovered" { node: String, wall: String, incarnation: EventIndex }
     SegmentArchived "segment.archived" { node: String, first: EventIndex, last: EventIndex, digest: Digest }
     LogPruned "log.pruned" { first: EventIndex, last: EventIndex, at: String, head: Digest }
     StateRooted "state.rooted" {

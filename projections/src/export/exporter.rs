@@ -42,7 +42,7 @@ impl Exporter {
             }
         })?;
         let Some(last) = events.last_mut() else { return Ok(()) };
-        if last.place.index == batch.last() {
+        if last.place.index == batch.last_event() {
             last.head = Some(recorded.head.digest);
         }
         let (first, last) = (events[0].place.index, events[events.len() - 1].place.index);

@@ -21,6 +21,12 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now.index);
             agents::disconnect_all(world, *node);
         }
+        Event::ClusterRecovered(_) => {
+            for node in world.cluster.members().map(|(id, _)| id).collect::<alloc::vec::Vec<_>>() {
+                agents::disconnect_all(world, node);
+            }
+            world.cluster.apply(event, now.index);
+        }
         Event::StateRooted(e) => {
             // A replica that has diverged must not carry on.
             assert!(world.roots() == e.roots, "this replica's state differs from the one recorded at index {}", e.upto);

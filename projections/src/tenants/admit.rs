@@ -11,6 +11,8 @@ impl Tenants {
         let scope = match &fact.event {
             // The hub itself records a job's intermediate blobs.
             Event::BlobRecorded(e) if e.job.is_some() => None,
+            // A node creates an admin key for whoever can write to its data directory.
+            Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
             event => event.scope(),
         };
         let by = fact.origin.unwrap_or_default();

@@ -161,6 +161,27 @@ async fn second_process_takes_over_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outdated_copy_waits_for_the_connected_agent_and_is_then_resynchronised() {
+    let mut hub = TestHub::start().await;
+    let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().expect("create a temporary directory"));
+    hub.enrol(folder.path()).await;
+    for name in ["agent.toml", "agent.key"] {
+        std::fs::copy(folder.path().join(name), copy.path().join(name)).expect("copy");
+    }
+    let original = hub.fleet.start(config(&folder)).await.expect("start");
+    original.ready().await.expect("establish a session");
+    let clone = hub.fleet.start(config(&copy)).await.expect("start");
+    let job = hub.submit("null", json!({"shards": 100})).await;
+    hub.succeeded(job).await;
+    assert_eq!(original.drain().await, Stopped::Drained, "the copy must not take over");
+    clone.ready().await.expect("establish a session");
+    let job = hub.submit("null", json!({"shards": 10})).await;
+    hub.succeeded(job).await;
+    assert_eq!(hub.count(|e| matches!(e, Event::AgentJoined(_))), 2);
+    hub.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_key_gets_no_session() {
     let mut hub = TestHub::start().await;
     let (folder, stranger) = (

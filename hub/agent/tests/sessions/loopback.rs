@@ -114,7 +114,15 @@ impl Session {
 
     async fn welcome(&mut self, log: &Log, leases: Vec<(LeaseId, LeaseState)>) {
         let (position, chain) = (log.position, log.chain);
-        let welcome = Welcome { epoch: 1, position, chain, signed: log.signed, leases, hubs: vec![] };
+        let welcome = Welcome {
+            epoch: 1,
+            position,
+            chain,
+            signed: log.signed,
+            leases,
+            hubs: vec![],
+            incarnation: self.hello.incarnation,
+        };
         self.send(&HubToAgent::Welcome(welcome)).await;
     }
 

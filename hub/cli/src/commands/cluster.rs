@@ -27,7 +27,8 @@ Common tasks:
   Remove a node    forge cluster remove NODE      the node shuts down; delete its data directory
   Replace a node   forge cluster replace NODE     removes a lost node and prints a join token
   Move leadership  forge cluster transfer NODE    a leader also does this when it shuts down
-  Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost";
+  Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost
+  Back up          forge backup create DIR        while the cluster runs";
 
 #[derive(Subcommand)]
 pub enum Verb {

@@ -16,6 +16,7 @@ use forge_api::agent::AgentStatus;
 use forge_event::Gpus;
 use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX};
 use forge_hub::cluster::join::JoinError;
+use forge_hub::node::admin_key;
 use forge_hub::node::config::NodeFile;
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
 use forge_hub::node::init::InitError;
@@ -73,9 +74,22 @@ pub enum HubVerb {
         /// Data directory of the surviving node
         #[arg(long)]
         data: PathBuf,
-        /// Proceed even if other nodes of the cluster still respond
+        /// Proceed even if other nodes still respond, or if this is the only voter and its data was rolled back
         #[arg(long)]
         force_i_understand: bool,
+    },
+    /// Create a new admin key, using write access to a node's data directory instead of an API key
+    #[command(after_help = "\
+The node must be running, unless it is the only voter. The key is printed and saved as DIR/admin.key. Existing keys stay
+valid until you revoke them.
+
+Examples:
+  forge hub key --data DIR
+  export FORGE_KEY=$(forge hub key --data DIR -o id)")]
+    Key {
+        /// Data directory of any node
+        #[arg(long)]
+        data: PathBuf,
     },
     /// Run a node until SIGTERM or Ctrl-C
     #[command(after_help = "Signals:
@@ -112,6 +126,9 @@ pub enum AgentVerb {
         data: Option<PathBuf>,
         #[command(flatten)]
         lifecycle: agent::Lifecycle,
+        /// New address of a hub that has moved or was restored; `forge backup restore` prints the value
+        #[arg(long, env = "FORGE_AGENT_HUB", value_name = "HOST:PORT[/KEY]", conflicts_with = "lie")]
+        hub: Option<forge_agent::MovedHub>,
         /// Host name to report [default: this machine's]
         #[arg(long, value_name = "NAME", value_parser = host_name)]
         hostname: Option<String>,
@@ -166,7 +183,7 @@ fn gpus(text: &str) -> Result<String, &'static str> {
 }
 
 /// Sets up logging to stderr at `level`. Requests are logged only if `verbose`. `FORGE_LOG` overrides both.
-fn init_logging(level: &str, verbose: bool) {
+pub(super) fn init_logging(level: &str, verbose: bool) {
     let level = if verbose { "info" } else { level };
     let default = format!("{level},audit={}", if verbose { "info" } else { "warn" });
     let chosen = std::env::var("FORGE_LOG").ok().filter(|chosen| !chosen.trim().is_empty());
@@ -184,7 +201,7 @@ fn log_filter(filter: &str) -> String {
     if filter.contains(raft) { filter.into() } else { format!("{filter},{raft}=off") }
 }
 
-fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
+pub(super) fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     block_on(tokio::runtime::Builder::new_multi_thread().enable_all().build(), work)
 }
 
@@ -286,6 +303,14 @@ pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
 const INITIALIZED: &[Column<hub::Initialized>] =
     &[field!("node", node), field!("cluster", cluster), field!("admin key", admin_key), field!("ca", ca)];
 
+/// The output of `forge hub key`.
+#[derive(Serialize)]
+struct AdminKey {
+    key: String,
+    /// The file that holds it.
+    admin_key: PathBuf,
+}
+
 /// The output of `forge hub recover`.
 #[derive(Serialize)]
 struct Recovery {
@@ -293,6 +318,7 @@ struct Recovery {
     removed: Vec<String>,
     last_index: u64,
     last_time: String,
+    incarnation: u64,
     blobs_missing: u64,
     history_missing: bool,
 }
@@ -303,6 +329,7 @@ const RECOVERY: &[Column<Recovery>] = &[
     column("last event", |recovery| {
         format!("{} at {}; any later events are lost, even if acknowledged", recovery.last_index, recovery.last_time)
     }),
+    field!("next event", incarnation),
     field!("missing blobs", blobs_missing),
     column("history", |recovery| if recovery.history_missing { "incomplete on this node" } else { "complete" }.into()),
 ];
@@ -327,6 +354,12 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &next);
             Ok(0)
         }
+        HubVerb::Key { data } => {
+            let key = block(admin_key::create(&data))?.map_err(anyhow::Error::from)?;
+            let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
+            output::object::<AdminKey>(global.output, &created, &[field!("key", key), field!("saved to", admin_key)]);
+            Ok(0)
+        }
         HubVerb::Recover { data, force_i_understand } => {
             let recovered = block(recover::recover(&data, force_i_understand))?.map_err(recover_failure)?;
             let recovery = Recovery {
@@ -334,6 +367,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
                 removed: recovered.removed.iter().map(ToString::to_string).collect(),
                 last_index: recovered.last.0,
                 last_time: recovered.at.to_string(),
+                incarnation: recovered.incarnation.0,
                 blobs_missing: recovered.blobs_missing,
                 history_missing: recovered.history_missing,
             };
@@ -347,7 +381,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
     }
 }
 
-fn run_command(data: &Path) -> String {
+pub(super) fn run_command(data: &Path) -> String {
     format!("forge hub run --data {}", output::shell_word(&data.to_string_lossy()))
 }
 
@@ -387,7 +421,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
-        AgentVerb::Run { data, lifecycle, hostname, slots, memory, disk, kinds, region, gpu, software, lie } => {
+        AgentVerb::Run { data, lifecycle, hub, hostname, slots, memory, disk, kinds, region, gpu, software, lie } => {
             let options = lifecycle.options(data.as_deref())?;
             let runtime = Runtime::new().map_err(anyhow::Error::from)?;
             let stop_requests = runtime.block_on(async { agent::stop_requests() }).map_err(anyhow::Error::from)?;
@@ -396,6 +430,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
                 return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
             }
             let mut config = AgentConfig::new(data);
+            config.hub = hub;
             config.host = hostname.unwrap_or(config.host);
             config.slots = slots.unwrap_or(config.slots);
             config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
@@ -450,6 +485,7 @@ fn run_failure(error: RunError) -> Failure {
         RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent-unknown", detail)
             .with_fix("run it with --token or --token-file to enrol it again"),
         RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail),
+        RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent-duplicate", detail),
         RunError::InUse(_) => Failure::new(CONFLICT, "data-directory-in-use", detail),
         RunError::OtherCluster(_) => Failure::usage(detail),
         RunError::NeverConnected => Failure::new(UNAVAILABLE, "unreachable", detail),

@@ -1,6 +1,7 @@
 //! Command implementations, one module per command group.
 
 pub mod agents;
+pub mod backup;
 pub mod blob;
 mod change;
 pub mod cluster;
@@ -75,6 +76,10 @@ pub fn run(cli: Cli) -> CommandResult {
         Command::Demo(options) => local::run_demo(&options),
         Command::Hub(verb) => local::run_hub(&global, verb),
         Command::Log(log::Verb::Verify { files, head }) => offline::run(global.output, &files, head, None, false),
+        Command::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
+        Command::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
+            backup::restore(&global, &backup, &data, flags.settings(), allow_incomplete)
+        }
         Command::Log(log::Verb::Replay { file, until }) => {
             offline::run(global.output, &[file], None, until.map(EventIndex), true)
         }
@@ -127,6 +132,7 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
             cluster::run(session, verb.unwrap_or(cluster::Verb::Status { local: false })).await
         }
         Command::Agents { verb } => agents::run(session, verb.unwrap_or(agents::LIST)).await,
+        Command::Backup(backup::Verb::Create { dir, keep, local }) => backup::create(session, &dir, keep, local).await,
         Command::Project(verb) => project::run(session, verb).await,
         Command::Provider(verb) => provider::run(session, verb).await,
         Command::Blob(verb) => blob::run(session, verb).await,
@@ -137,6 +143,7 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
         | Command::Dev(_)
         | Command::Demo(_)
         | Command::Hub(_)
+        | Command::Backup(_)
         | Command::Agent(_) => unreachable!("handled without a client"),
     }
 }

@@ -39,7 +39,8 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
     let checked =
         [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
     let start = &report.start;
-    let events = format!("{} in {} batches", head.events - start.events, head.batches - start.batches);
+    // A range, not a count, because a recovery skips indices.
+    let events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
     let snapshot = (start.events > 0).then(|| format!(", replayed from the snapshot at event {}", start.events));
     let mut lines = vec![
         ("log", "✓ valid".into()),

@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 pub const EXAMPLES: &str = "Examples:
   forge agent run --data DIR                            an agent that has enrolled
   forge agent run --data DIR --token-file FILE          enrol at the first start, and keep the identity
+  forge agent run --data DIR --hub HOST:7401            the hub has a new address
   FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
 
 SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.

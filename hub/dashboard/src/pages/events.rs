@@ -122,6 +122,9 @@ fn details(data: EventData) -> Option<String> {
         NodeMoved { node, .. } => format!("Node {node} changed its address"),
         NodeRemoved { node, .. } => format!("Node {node} removed from the cluster"),
         NodeLost { node, .. } => format!("Node {node} stopped responding"),
+        ClusterRecovered { node, wall, incarnation } => {
+            format!("Cluster recovered from {node} at {wall}; the log continues at event {incarnation}")
+        }
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),

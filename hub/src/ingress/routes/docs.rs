@@ -61,7 +61,7 @@ fn common_parameters(method: &str, path: &str) -> Vec<Value> {
     // These writes bypass the idempotency table: they are idempotent anyway or record nothing.
     let ignores_key = path.starts_with("/v1/blobs") || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
     let mut parameters = Vec::new();
-    if is_read && path.starts_with("/v1/") && !WITHOUT_AT.contains(&path) {
+    if is_read && path.starts_with("/v1/") && !path.starts_with("/v1/backup") && !WITHOUT_AT.contains(&path) {
         let description = "Read the state as of a log index, date or RFC 3339 timestamp";
         parameters.push(json!({"name": "at", "in": "query", "description": description, "schema": {"type": "string"}}));
     }

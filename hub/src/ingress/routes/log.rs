@@ -43,10 +43,24 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     if paging.descending {
         data.reverse();
     }
-    let (shown_to, more) = if paging.descending { (first, first > from) } else { (last, last < to) };
-    let next_page_token = (more && !data.is_empty()).then(|| paging.token(shown_to));
+    let mut shown_to = if paging.descending { first } else { last };
+    if first <= last && data.len() as u64 <= last - first {
+        shown_to = across_gap(&request, shown_to, paging.descending).await?;
+    }
+    let more = first <= last && if paging.descending { shown_to > from } else { shown_to < to };
+    let next_page_token = more.then(|| paging.token(shown_to));
     let page = Page { data, next_page_token, as_of_index: end.0 };
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), end)))
+}
+
+/// Returns the far end of the indices that a recovery skipped, if `index` is one of them, and otherwise `index`.
+async fn across_gap(request: &ApiRequest, index: u64, is_descending: bool) -> Result<u64, ApiError> {
+    let read = request.hub().log().read(EventIndex(index)).next().await.transpose().map_err(|e| history_problem(&e))?;
+    Ok(match read.map(|read| read.batch).filter(|batch| batch.last_event().0 < index) {
+        Some(batch) if is_descending => batch.last_event().0 + 1,
+        Some(batch) => batch.last().0,
+        None => index,
+    })
 }
 
 /// Returns one log entry with the hash chain digests before and after its batch.

@@ -3,6 +3,7 @@
 mod activity;
 mod agents;
 mod attempts;
+mod backup;
 mod blob_download;
 mod blob_request;
 mod blob_upload;
@@ -120,6 +121,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::transfer))
         .routes(routes!(retention::show, retention::change))
+        .routes(routes!(backup::stream))
+        .routes(routes!(backup::object))
         .routes(routes!(diff::show))
         .routes(routes!(log::digest))
         .routes(routes!(log::read))

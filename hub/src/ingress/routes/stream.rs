@@ -86,6 +86,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::NodeMoved(_)
         | Event::NodeRemoved(_)
         | Event::NodeLost(_)
+        | Event::ClusterRecovered(_)
         | Event::SegmentArchived(_)
         | Event::LogPruned(_)
         | Event::ProjectCreated(_)
@@ -311,19 +312,21 @@ pub async fn page_back(
         let (before, mut upto) = (EventIndex(range.start() - 1), upto.min(EventIndex(*range.end())));
         while upto > before && events.len() <= limit {
             let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
-            let mut window = Vec::new();
+            let (mut window, mut next) = (Vec::new(), from);
             let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
             while let Some(batch) = batches.next().await {
                 let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
                 if batch.first() > upto {
                     break;
                 }
+                // Jump over the indices that a recovery skipped.
+                next = next.min(batch.last_event());
                 window.extend(
                     filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
                 );
             }
             events.extend(window.into_iter().rev());
-            (upto, length) = (from, (length * BACK_GROWTH).min(BACK_EVENTS_MAX));
+            (upto, length) = (next, (length * BACK_GROWTH).min(BACK_EVENTS_MAX));
         }
         if events.len() > limit {
             break;

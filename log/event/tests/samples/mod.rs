@@ -73,6 +73,7 @@ pub fn events() -> Vec<Event> {
         NodeMoved { node, addresses: addresses() }.into(),
         NodeRemoved { node }.into(),
         NodeLost { node, term: 7 }.into(),
+        ClusterRecovered { node, wall: Timestamp(9), incarnation: EventIndex(1_000_043) }.into(),
         SegmentArchived { node, first: EventIndex(1), last: EventIndex(65_540), digest: digest(5) }.into(),
         LogPruned { first: EventIndex(1), last: EventIndex(65_540), at: Timestamp(1_000), head: digest(6) }.into(),
         ProjectCreated { name: "ocean".into(), quota: Some(Credits(1)), weight: 3 }.into(),

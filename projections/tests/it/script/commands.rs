@@ -165,6 +165,10 @@ impl Runner {
             }
             ["add", "node", node] => self.added_node(node.parse().unwrap()),
             [node, "is", "lost"] => NodeLost { node: node.parse().unwrap(), term: 1 }.into(),
+            ["recover", node] => {
+                let incarnation = EventIndex(command.number("incarnation", 0));
+                ClusterRecovered { node: node.parse().unwrap(), wall: self.hub.now, incarnation }.into()
+            }
             [node, "leads"] => {
                 let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
                 let extend_ms = command.options.get("extend").map_or(0, |t| milliseconds(t));

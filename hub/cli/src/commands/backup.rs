@@ -1,0 +1,270 @@
+//! `forge backup …`. Only `create` talks to a hub.
+
+use super::local::{block, init_logging, run_command};
+use super::{CommandResult, Session};
+use crate::args::Global;
+use crate::fail::{CONFLICT, Failure, OTHER, UNAVAILABLE, VERIFICATION};
+use crate::local::hub::InitFlags;
+use crate::output::{self, Format};
+use anyhow::Context as _;
+use clap::Subcommand;
+use forge_api::Code;
+use forge_api::readable::{bytes, counted};
+use forge_event::Digest;
+use forge_event::digest::hex;
+use forge_hub::node::init::{InitError, Settings};
+use forge_hub::node::restore::{self, RestoreError};
+use forge_hub::storage::backup::{Backup, BackupError, BackupFolder, Manifest, Object};
+use futures::StreamExt;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A node verifies its snapshot before it sends it, and hashes its state at the end.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of concurrent downloads.
+const DOWNLOADS_MAX: usize = 8;
+/// How often a backup starts over because something that it lists was deleted before it could be downloaded.
+const ROUNDS_MAX: usize = 8;
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// Back up the running cluster to a directory (requires cluster:admin)
+    #[command(after_help = "\
+The directory holds any number of backups. They share blobs and history, so each one downloads only what is new.
+A backup contains every project's data and the cluster's private keys; protect it like an admin key.
+
+Examples:
+  forge backup create backups
+  forge backup create backups --keep 7")]
+    Create {
+        /// Directory of backups; created if necessary
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// Once the backup is complete, delete all but this many [default: keep all]
+        #[arg(long, value_name = "N")]
+        keep: Option<NonZeroUsize>,
+        /// Back up a single node's copy, which works without a leader
+        #[arg(long)]
+        local: bool,
+    },
+    /// Check offline that a backup is intact and can be restored
+    #[command(after_help = "Examples:\n  forge backup verify backups")]
+    Verify {
+        /// A backup, or a directory of backups for its newest
+        backup: PathBuf,
+    },
+    /// Create the first node of a new incarnation of the cluster from a backup
+    #[command(after_help = "\
+Everything that happened after the backup is lost. Stop the old nodes first, unless this is only a drill.
+
+Examples:
+  forge backup restore backups --data DIR --listen 0.0.0.0:7400 --advertise hub4.example.org
+  forge hub run --data DIR
+  forge agent run --data AGENT_DIR --hub hub4.example.org:7401     on each agent, if the address has changed")]
+    Restore {
+        /// A backup, or a directory of backups for its newest
+        backup: PathBuf,
+        /// Data directory of the new node
+        #[arg(long)]
+        data: PathBuf,
+        /// Leave out blobs and archive segments that are missing or corrupt, instead of failing
+        #[arg(long)]
+        allow_incomplete: bool,
+        #[command(flatten)]
+        flags: InitFlags,
+    },
+}
+
+/// Describes a backup, followed by `fields` in JSON and by `lines` otherwise.
+fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, String)]) -> Result<(), Failure> {
+    let (mut blobs, mut blob_bytes) = (0, 0);
+    for object in backup.objects()? {
+        if let Object { is_blob: true, bytes, .. } = object? {
+            (blobs, blob_bytes) = (blobs + 1, blob_bytes + bytes);
+        }
+    }
+    let Manifest { cluster, node, time, last_index, head, damaged, .. } = &backup.manifest;
+    let path = backup.dir.display().to_string();
+    if global.output.is_json() {
+        let mut document = json!({
+            "backup": path, "cluster": cluster, "node": node, "time": time, "last_index": last_index, "head": head,
+            "blobs": blobs, "blob_bytes": blob_bytes,
+        });
+        fields.as_object().into_iter().flatten().for_each(|(name, value)| document[name] = value.clone());
+        output::json(&document);
+    } else if global.output == Format::Id {
+        output::out(&format!("{path}\n"));
+    } else {
+        let summary = [
+            ("backup", path),
+            ("cluster", cluster.clone()),
+            ("taken", format!("{time} from {node}")),
+            ("last event", last_index.to_string()),
+            ("head", head.clone()),
+            ("blobs", format!("{blobs} ({})", bytes(blob_bytes))),
+        ];
+        output::lines(&[&summary[..], lines].concat());
+    }
+    for (first, last) in damaged {
+        output::err(&format!("warning: the backup lacks events {first} to {last}, which {node} had lost"));
+    }
+    Ok(())
+}
+
+/// The objects downloaded so far.
+#[derive(Default)]
+struct Downloads {
+    count: u64,
+    bytes: u64,
+}
+
+pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, local: bool) -> CommandResult {
+    let folder = BackupFolder::lock(dir)?;
+    let mut downloads = Downloads::default();
+    let taken = take(session, &folder, local, &mut downloads).await;
+    let (backup, lost) = taken.inspect_err(|_| drop(folder.discard()))?;
+    let backup = folder.publish(backup)?;
+    // An earlier backup may have what this one lacks.
+    let keep = keep.filter(|_| lost.is_empty() && backup.manifest.damaged.is_empty());
+    let deleted = keep.map_or(Ok(0), |count| folder.keep(&backup, count.get()))?;
+    let fields = json!({
+        "downloaded": downloads.count, "downloaded_bytes": downloads.bytes, "backups_deleted": deleted,
+    });
+    let mut lines =
+        vec![("downloaded", format!("{} ({})", counted(downloads.count, "object"), bytes(downloads.bytes)))];
+    lines.extend(keep.map(|_| ("deleted", counted(deleted as u64, "older backup"))));
+    report(&session.global, &backup, fields, &lines)?;
+    let Some(first) = lost.first() else {
+        return Ok(if backup.manifest.damaged.is_empty() { 0 } else { VERIFICATION });
+    };
+    let detail = format!(
+        "the backup lacks {} that the cluster has lost, among them {first}",
+        counted(lost.len() as u64, "blob")
+    );
+    Err(Failure::new(VERIFICATION, "backup-incomplete", detail)
+        .with_fix("upload the lost files again or delete them, then repeat this command"))
+}
+
+/// Takes backups until one has all its objects, apart from those that the cluster has lost, which it returns.
+async fn take(
+    session: &Session,
+    folder: &BackupFolder,
+    local: bool,
+    downloads: &mut Downloads,
+) -> Result<(Backup, BTreeSet<Digest>), Failure> {
+    let path = if local { "/v1/backup?consistency=local" } else { "/v1/backup" };
+    let mut gone_before = BTreeSet::new();
+    for _ in 0..ROUNDS_MAX {
+        let mut receiver = folder.receive()?;
+        let mut chunks = session.client.stream(path, "*/*", None, IDLE_TIMEOUT).await?;
+        while let Some(chunk) = chunks.next().await {
+            let lost = |cause| Failure::new(UNAVAILABLE, "connection-lost", format!("connection lost: {cause}"));
+            receiver.push(&chunk.map_err(lost)?)?;
+        }
+        let backup = folder.check(receiver)?;
+        let gone = download(session, &backup, downloads).await?;
+        // An object that was deleted is not listed again, so one that is gone twice has been lost.
+        if gone.is_subset(&gone_before) {
+            return Ok((backup, gone));
+        }
+        gone_before = gone;
+    }
+    let detail = format!("{ROUNDS_MAX} times in a row, files were deleted before they could be downloaded");
+    Err(Failure::new(UNAVAILABLE, "backup-failed", detail).with_fix("repeat this command; it keeps what it has"))
+}
+
+/// Downloads the objects that the directory lacks. Returns those that the cluster no longer has.
+async fn download(session: &Session, backup: &Backup, done: &mut Downloads) -> Result<BTreeSet<Digest>, Failure> {
+    let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(|object| backup.has(object)));
+    let fetch = async |object: Result<Object, BackupError>| {
+        let digest = object?.digest;
+        let file = backup.object_path(&digest);
+        let dir = file.parent().unwrap_or(&file);
+        std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
+        match session.client.download(&format!("/v1/backup/objects/{digest}"), &digest, &file).await {
+            Err(failure) if failure.code() == Code::NotFound.name() => Ok((digest, None)),
+            downloaded => downloaded.map(|bytes| (digest, Some(bytes))),
+        }
+    };
+    let mut downloads = std::pin::pin!(futures::stream::iter(wanted).map(fetch).buffer_unordered(DOWNLOADS_MAX));
+    let mut gone = BTreeSet::new();
+    while let Some(downloaded) = downloads.next().await {
+        match downloaded? {
+            (_, Some(bytes)) => (done.count, done.bytes) = (done.count + 1, done.bytes + bytes),
+            (digest, None) => drop(gone.insert(digest)),
+        }
+    }
+    Ok(gone)
+}
+
+pub fn verify(global: &Global, path: &Path) -> CommandResult {
+    init_logging("error", global.verbose);
+    let backup = Backup::open(path)?;
+    let scratch = tempfile::tempdir().context("creating a temporary directory")?;
+    forge_log::files::private_folder(scratch.path()).context("restricting the temporary directory")?;
+    let fix =
+        "delete corrupt objects and run `forge backup create` again, which fetches whatever the cluster still has";
+    block(restore::verify(&backup, scratch.path()))?.map_err(|error| restore_failure(error, fix))?;
+    let lines = [("status", "✓ intact, and restores to the recorded state".into())];
+    report(global, &backup, json!({"ok": true}), &lines).map(|()| 0)
+}
+
+pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, allow_incomplete: bool) -> CommandResult {
+    init_logging("warn", global.verbose);
+    let backup = Backup::open(path)?;
+    let restored = block(restore::restore(&backup, data, settings, allow_incomplete))?;
+    let fix = "restore another backup, or pass --allow-incomplete to go on without them";
+    let restored = restored.map_err(|error| restore_failure(error, fix))?;
+    let removed: Vec<String> = restored.removed.iter().map(ToString::to_string).collect();
+    let hub = format!("{}/{}", restored.hub.address, hex(&restored.hub.public_key));
+    let fields = json!({
+        "data": data.display().to_string(), "removed": removed, "incarnation": restored.incarnation, "hub": hub,
+        "objects_missing": restored.objects_missing,
+    });
+    let mut lines = vec![
+        ("restored as", format!("{} in {}; anything after the backup is lost", restored.node, data.display())),
+        ("removed", output::text(&removed)),
+        ("next event", restored.incarnation.to_string()),
+    ];
+    lines.extend((restored.objects_missing > 0).then(|| ("missing objects", restored.objects_missing.to_string())));
+    report(global, &backup, fields, &lines)?;
+    if restored.had_object_store {
+        output::err(
+            "warning: blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone",
+        );
+    }
+    let agents = "then, on each agent, if the address has changed:".into();
+    output::next_steps(global.output, &[run_command(data), agents, format!("forge agent run --data DIR --hub {hub}")]);
+    Ok(0)
+}
+
+/// `fix` is the advice for missing or corrupt objects.
+fn restore_failure(error: RestoreError, fix: &str) -> Failure {
+    match error {
+        RestoreError::Backup(error) => error.into(),
+        RestoreError::Init(InitError::Taken(_)) => Failure::usage(error.to_string()),
+        RestoreError::Incomplete { .. } => {
+            Failure::new(VERIFICATION, "backup-incomplete", error.to_string()).with_fix(fix)
+        }
+        RestoreError::StateDiffers(_) | RestoreError::History => {
+            Failure::new(VERIFICATION, "backup-corrupt", error.to_string())
+        }
+        other => anyhow::Error::from(other).into(),
+    }
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Failure {
+        let (exit, code) = match &error {
+            BackupError::NoBackup(_) => return Failure::not_found(error.to_string()),
+            BackupError::Busy(_) | BackupError::OtherCluster { .. } => (CONFLICT, "backup-conflict"),
+            BackupError::Corrupt { .. } => (VERIFICATION, "backup-corrupt"),
+            BackupError::Node(_) | BackupError::Malformed => (UNAVAILABLE, "backup-failed"),
+            BackupError::File { .. } => (OTHER, "file"),
+        };
+        Failure::new(exit, code, format!("{:#}", anyhow::Error::from(error)))
+    }
+}

@@ -1,0 +1,93 @@
+//! Backups of the whole cluster, for `forge backup create`.
+
+use super::blob_request::blob_error;
+use super::blobs::digest_in;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::storage::backup::BackupSource;
+use crate::storage::blobs::BlobError;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{StatusCode, header};
+use forge_api::{Code, Problem};
+use forge_event::Digest;
+use std::convert::Infallible;
+use std::io::SeekFrom;
+use tokio::fs::File;
+use tokio::io::AsyncSeekExt;
+use tokio_util::io::ReaderStream;
+
+const OCTET_STREAM: &str = "application/octet-stream";
+/// Size of each read from a segment.
+const READ_BYTES: usize = 256 << 10;
+
+fn source(request: &ApiRequest) -> Result<&BackupSource, Problem> {
+    request.rest.backups.as_ref().ok_or_else(|| Problem::new(Code::NotSupported, "an exported log cannot be backed up"))
+}
+
+/// Streams a backup of this node, which includes its private keys.
+///
+/// The backup lists the blobs and archive segments that belong to it. Use `forge backup create`, which fetches those too.
+#[utoipa::path(get, path = "/v1/backup", operation_id = "getBackup", tag = "cluster",
+    params(("consistency" = Option<String>, Query, description = "Use `local` to back up this node's copy even if there is no leader")),
+    responses((status = 200, description = "The backup's files", content_type = "application/octet-stream")),
+    security(("key" = ["cluster:admin"])))]
+pub async fn stream(request: ApiRequest) -> ApiResult {
+    let source = source(&request)?;
+    request.wait_for_consistency().await?;
+    let busy = || Problem::new(Code::Overloaded, "the node has reached its limit of concurrent backups; try again");
+    let mut chunks = source.start().ok_or_else(busy)?;
+    tracing::warn!(target: "audit", key = %request.key, "sending a backup, which includes this node's private keys");
+    let chunks = futures::stream::poll_fn(move |cx| chunks.poll_recv(cx).map(|chunk| chunk.map(Ok::<_, Infallible>)));
+    Ok(response::with_type(StatusCode::OK, OCTET_STREAM, Body::from_stream(chunks)))
+}
+
+/// Downloads a blob of any project, or an archive segment, that a backup lists.
+#[utoipa::path(get, path = "/v1/backup/objects/{digest}", operation_id = "getBackupObject", tag = "cluster",
+    params(("digest" = String, Path), ("Range" = Option<String>, Header)),
+    responses((status = 200, description = "The object's contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 416, description = "The range is outside the object")),
+    security(("key" = ["cluster:admin"])))]
+pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
+    let digest = digest_in(&digest)?;
+    let (bytes, segment) = find(&request, digest).await?;
+    let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
+        Some(None) => return Ok(response::range_not_satisfiable(bytes)),
+        range => range.flatten(),
+    };
+    let (first, length) = range.map_or((0, bytes), |(first, last)| (first, last - first + 1));
+    let body = match segment {
+        Some(mut file) => {
+            file.seek(SeekFrom::Start(first)).await.map_err(|error| blob_error(error.into()))?;
+            Body::from_stream(ReaderStream::with_capacity(tokio::io::AsyncReadExt::take(file, length), READ_BYTES))
+        }
+        None => Body::from_stream(request.rest.blobs.read(digest, range, bytes).await.map_err(blob_error)?),
+    };
+    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = response::with_type(status, OCTET_STREAM, body);
+    response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+    if let Some((first, last)) = range {
+        response::set_header(response.headers_mut(), header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
+    }
+    Ok(response)
+}
+
+/// Returns an object's size, and its file if it is a segment.
+async fn find(request: &ApiRequest, digest: Digest) -> Result<(u64, Option<File>), ApiError> {
+    let (source, hub) = (source(request)?, request.hub());
+    if let Some(bytes) = hub.read(|world| world.tenants.blobs().bytes_of(&digest)) {
+        return Ok((bytes, None));
+    }
+    if let Some((name, bytes)) = hub.log().segment_file(&digest)
+        && let Ok(file) = File::open(source.log_dir.join(name)).await
+    {
+        return Ok((bytes, Some(file)));
+    }
+    // A blob that has been deleted since the backup began may not have been removed from storage yet.
+    match request.rest.blobs.fetch(digest).await {
+        Ok(bytes) => Ok((bytes, None)),
+        Err(BlobError::Missing { .. }) => Err(Problem::not_found(format!("object {digest}")).into()),
+        Err(error) => Err(blob_error(error)),
+    }
+}

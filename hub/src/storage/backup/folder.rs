@@ -1,0 +1,237 @@
+//! A directory of backups. All methods block.
+//!
+//! ```text
+//! 2026-12-26T15-21-34.120Z/   one backup: its manifest, keys, snapshot, projection and recent log entries
+//! objects/ab/ab…              the blobs and archive segments of all backups
+//! .incomplete/                a backup that is being taken
+//! ```
+
+use super::{MANIFEST_FILE, Manifest, OBJECTS_FILE, Object, Receiver};
+use forge_event::Digest;
+use forge_event::digest::unhex;
+use forge_log::files::{private_folder, sync_folder};
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+const OBJECTS_DIR: &str = "objects";
+const INCOMPLETE_DIR: &str = ".incomplete";
+const LOCK_FILE: &str = ".lock";
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("cannot access {path}")]
+    File { path: PathBuf, source: io::Error },
+    #[error("{0} contains no backup; create one with `forge backup create`")]
+    NoBackup(PathBuf),
+    #[error("another `forge backup create` is writing to {0}")]
+    Busy(PathBuf),
+    #[error("{dir} contains backups of another cluster ({cluster:.12}); choose another directory")]
+    OtherCluster { dir: PathBuf, cluster: String },
+    #[error("{path} is corrupt: {reason}")]
+    Corrupt { path: PathBuf, reason: String },
+    #[error("the node could not complete the backup: {0}")]
+    Node(String),
+    #[error("the node's response is incomplete or is not a backup")]
+    Malformed,
+}
+
+/// Converts an I/O error on `path`.
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> BackupError + '_ {
+    move |source| BackupError::File { path: path.into(), source }
+}
+
+/// Returns the sorted paths in a directory.
+fn list(dir: &Path) -> Result<Vec<PathBuf>, BackupError> {
+    let paths = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = paths.map_err(at(dir))?;
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+/// Returns the directories of the backups in `root`, oldest first.
+fn backups(root: &Path) -> Result<Vec<PathBuf>, BackupError> {
+    let mut dirs = list(root)?;
+    dirs.retain(|dir| !dir.ends_with(INCOMPLETE_DIR) && dir.join(MANIFEST_FILE).exists());
+    Ok(dirs)
+}
+
+fn digest_of(path: &Path) -> io::Result<Digest> {
+    Ok(Digest(blake3::Hasher::new().update_reader(File::open(path)?)?.finalize().into()))
+}
+
+/// One backup.
+#[derive(Debug)]
+pub struct Backup {
+    pub dir: PathBuf,
+    pub manifest: Manifest,
+}
+
+impl Backup {
+    /// Opens the backup at `path`, or the newest one if `path` is a directory of backups, and checks its own files.
+    ///
+    /// # Errors
+    /// If there is no backup, or one of its files is unreadable or corrupt.
+    pub fn open(path: &Path) -> Result<Backup, BackupError> {
+        let path = path.canonicalize().map_err(at(path))?;
+        let newest = if path.join(MANIFEST_FILE).exists() { Some(path.clone()) } else { backups(&path)?.pop() };
+        let backup = Backup::describe(newest.ok_or(BackupError::NoBackup(path))?)?;
+        backup.manifest.files.keys().try_for_each(|name| backup.check_file(name))?;
+        Ok(backup)
+    }
+
+    fn describe(dir: PathBuf) -> Result<Backup, BackupError> {
+        let path = dir.join(MANIFEST_FILE);
+        let manifest = serde_json::from_slice(&fs::read(&path).map_err(at(&path))?);
+        Ok(Backup { manifest: manifest.map_err(|e| BackupError::Corrupt { path, reason: e.to_string() })?, dir })
+    }
+
+    fn check_file(&self, name: &str) -> Result<(), BackupError> {
+        let path = self.dir.join(name);
+        let found = digest_of(&path).map_err(at(&path))?.to_string();
+        match self.manifest.files.get(name) == Some(&found) {
+            true => Ok(()),
+            false => Err(BackupError::Corrupt { path, reason: "checksum mismatch".into() }),
+        }
+    }
+
+    /// Lists the objects that the backup refers to.
+    ///
+    /// # Errors
+    /// If the list cannot be read.
+    pub fn objects(&self) -> Result<impl Iterator<Item = Result<Object, BackupError>> + use<>, BackupError> {
+        let path = self.dir.join(OBJECTS_FILE);
+        let lines = BufReader::new(File::open(&path).map_err(at(&path))?).lines();
+        Ok(lines.map(move |line| {
+            let object = Object::parse(&line.map_err(at(&path))?);
+            object.ok_or_else(|| BackupError::Corrupt { path: path.clone(), reason: "invalid line".into() })
+        }))
+    }
+
+    /// Returns where an object is kept, whether or not it exists.
+    pub fn object_path(&self, digest: &Digest) -> PathBuf {
+        let hex = digest.hex();
+        self.dir.with_file_name(OBJECTS_DIR).join(&hex[..2]).join(hex)
+    }
+
+    /// Returns whether an object's file exists and has the right size.
+    pub fn has(&self, object: &Object) -> bool {
+        fs::metadata(self.object_path(&object.digest)).is_ok_and(|file| file.len() == object.bytes)
+    }
+
+    /// Returns whether an object's file can be read and has the right contents.
+    pub fn is_intact(&self, object: &Object) -> bool {
+        digest_of(&self.object_path(&object.digest)).is_ok_and(|found| found == object.digest)
+    }
+}
+
+/// A directory of backups, locked for writing.
+#[derive(Debug)]
+pub struct BackupFolder {
+    root: PathBuf,
+    _lock: File,
+}
+
+impl BackupFolder {
+    /// Opens or creates the directory, and restricts it to its owner.
+    ///
+    /// # Errors
+    /// [`BackupError::Busy`], or an I/O error.
+    pub fn lock(root: &Path) -> Result<BackupFolder, BackupError> {
+        private_folder(root).and_then(|()| private_folder(&root.join(OBJECTS_DIR))).map_err(at(root))?;
+        let path = root.join(LOCK_FILE);
+        let lock = File::create(&path).map_err(at(&path))?;
+        match lock.try_lock() {
+            Ok(()) => Ok(BackupFolder { root: root.canonicalize().map_err(at(root))?, _lock: lock }),
+            Err(TryLockError::WouldBlock) => Err(BackupError::Busy(root.into())),
+            Err(TryLockError::Error(source)) => Err(BackupError::File { path, source }),
+        }
+    }
+
+    /// Starts to receive a backup, in place of any that was not published.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    pub fn receive(&self) -> Result<Receiver, BackupError> {
+        self.discard()?;
+        let dir = self.root.join(INCOMPLETE_DIR);
+        private_folder(&dir).map_err(at(&dir))?;
+        Ok(Receiver::new(dir))
+    }
+
+    /// Deletes the backup that was not published, if there is one. Its objects stay for the next attempt.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    pub fn discard(&self) -> Result<(), BackupError> {
+        let dir = self.root.join(INCOMPLETE_DIR);
+        if dir.exists() { fs::remove_dir_all(&dir).map_err(at(&dir)) } else { Ok(()) }
+    }
+
+    /// Checks a received backup. Fetch its objects next, and then [publish](BackupFolder::publish) it.
+    ///
+    /// # Errors
+    /// If it is truncated or corrupt, or the directory belongs to another cluster.
+    pub fn check(&self, receiver: Receiver) -> Result<Backup, BackupError> {
+        if !receiver.is_complete {
+            return Err(BackupError::Malformed);
+        }
+        let backup = Backup::open(&receiver.dir)?;
+        let mut earlier = backups(&self.root)?.into_iter().rev().filter_map(|dir| Backup::describe(dir).ok());
+        match earlier.next().map(|earlier| earlier.manifest.cluster) {
+            Some(cluster) if cluster != backup.manifest.cluster => {
+                Err(BackupError::OtherCluster { dir: self.root.clone(), cluster })
+            }
+            _ => Ok(backup),
+        }
+    }
+
+    /// Makes a backup durable, and gives it its final name.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    pub fn publish(&self, backup: Backup) -> Result<Backup, BackupError> {
+        let objects = self.root.join(OBJECTS_DIR);
+        for dir in list(&objects)?.iter().chain([&objects, &backup.dir]) {
+            sync_folder(dir).map_err(at(dir))?;
+        }
+        let dir = self.root.join(backup.manifest.time.replace([':', '/'], "-"));
+        fs::rename(&backup.dir, &dir).and_then(|()| sync_folder(&self.root)).map_err(at(&dir))?;
+        Ok(Backup { dir, ..backup })
+    }
+
+    /// Deletes all backups except `newest` and the `count - 1` latest others, and then the objects that none of those
+    /// needs. Returns the number of backups deleted.
+    ///
+    /// # Errors
+    /// On I/O errors, or if a backup that is to be kept is corrupt. Nothing has been deleted in the latter case.
+    pub fn keep(&self, newest: &Backup, count: usize) -> Result<usize, BackupError> {
+        let mut expired = backups(&self.root)?;
+        expired.retain(|dir| *dir != newest.dir);
+        let kept = expired.split_off(expired.len().saturating_sub(count.saturating_sub(1)));
+        let mut needed = BTreeSet::new();
+        for dir in kept.into_iter().chain([newest.dir.clone()]) {
+            let backup = Backup::describe(dir)?;
+            backup.check_file(OBJECTS_FILE)?;
+            for object in backup.objects()? {
+                needed.insert(object?.digest);
+            }
+        }
+        for dir in &expired {
+            // Renamed first, so that an interruption does not leave half a backup.
+            fs::rename(dir, self.root.join(INCOMPLETE_DIR)).map_err(at(dir))?;
+            self.discard()?;
+        }
+        for dir in list(&self.root.join(OBJECTS_DIR))?.into_iter().filter(|dir| dir.is_dir()) {
+            for path in list(&dir)? {
+                let digest = path.file_name().and_then(|name| unhex(name.to_str()?)).map(Digest);
+                let is_partial = path.extension().is_some_and(|extension| extension == "part");
+                if is_partial || digest.is_some_and(|digest| !needed.contains(&digest)) {
+                    fs::remove_file(&path).map_err(at(&path))?;
+                }
+            }
+        }
+        Ok(expired.len())
+    }
+}

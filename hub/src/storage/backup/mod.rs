@@ -1,0 +1,154 @@
+//! Backups: a consistent copy of one node, streamed while it runs, and the directory in which a client keeps them.
+//!
+//! A backup has a few files of its own, and refers to *objects*: the blobs and archive segments, which are immutable
+//! and named by their digest. Objects are downloaded separately, and shared by all backups in a directory.
+
+mod folder;
+mod stream;
+
+pub use folder::{Backup, BackupError, BackupFolder};
+pub use stream::Receiver;
+
+use crate::handle::Hub;
+use bytes::Bytes;
+use forge_event::{Digest, EventIndex};
+use forge_log::BackupWriter;
+use forge_projections::World;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use stream::Sender;
+use tokio::sync::{Semaphore, mpsc};
+use tracing::{info, warn};
+
+const MANIFEST_FILE: &str = "manifest.json";
+/// Lists one [`Object`] per line.
+const OBJECTS_FILE: &str = "objects.txt";
+/// Maximum number of backups that a node streams at once.
+const BACKUPS_MAX: usize = 2;
+/// Maximum number of chunks that wait for the client.
+const CHUNKS_MAX: usize = 4;
+/// A backup is abandoned if its client reads nothing for this long, because it keeps the log from being purged.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Describes a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    pub cluster: String,
+    /// The node that the backup was taken from.
+    pub node: String,
+    /// When it was taken, by that node's clock.
+    pub time: String,
+    /// The last event.
+    pub last_index: EventIndex,
+    /// The digests of the log and of the state at `last_index`.
+    pub head: String,
+    pub state: String,
+    /// Inclusive ranges of events that the node could not read, and that the backup therefore lacks.
+    pub damaged: Vec<(EventIndex, EventIndex)>,
+    /// The digest of each of the backup's own files.
+    pub files: BTreeMap<String, String>,
+}
+
+/// A blob or an archive segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Object {
+    pub is_blob: bool,
+    pub digest: Digest,
+    pub bytes: u64,
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", if self.is_blob { "blob" } else { "segment" }, self.digest, self.bytes)
+    }
+}
+
+impl Object {
+    fn parse(line: &str) -> Option<Object> {
+        let (kind, rest) = line.split_once(' ')?;
+        let (digest, bytes) = rest.split_once(' ')?;
+        Some(Object { is_blob: kind == "blob", digest: digest.parse().ok()?, bytes: bytes.parse().ok()? })
+    }
+}
+
+/// Streams backups of a running node. Cheap to clone.
+#[derive(Clone)]
+pub struct BackupSource {
+    hub: Hub,
+    dir: PathBuf,
+    /// The files in `dir` that every backup copies, which include private keys.
+    node_files: &'static [&'static str],
+    pub log_dir: PathBuf,
+    running: Arc<Semaphore>,
+}
+
+impl BackupSource {
+    pub fn new(hub: Hub, dir: PathBuf, node_files: &'static [&'static str], log_dir: PathBuf) -> BackupSource {
+        BackupSource { hub, dir, node_files, log_dir, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
+    }
+
+    /// Starts a backup and returns its chunks, for a [`Receiver`]. Returns `None` if too many backups are running.
+    pub fn start(&self) -> Option<mpsc::Receiver<Bytes>> {
+        let permit = self.running.clone().try_acquire_owned().ok()?;
+        let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
+        let (source, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            let mut out = Sender::new(|chunk| {
+                let sent = runtime.block_on(chunks.send_timeout(chunk, STALL_TIMEOUT));
+                sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client stopped reading"))
+            });
+            match source.write(&mut out) {
+                Ok(index) => info!(index = index.0, "sent a backup"),
+                Err(error) => {
+                    warn!(%error, "failed to send a backup");
+                    out.fail(&error);
+                }
+            }
+        });
+        Some(receiver)
+    }
+
+    fn write(&self, out: &mut Sender<impl FnMut(Bytes) -> io::Result<()>>) -> io::Result<EventIndex> {
+        for name in self.node_files {
+            out.start_file(name)?;
+            io::copy(&mut File::open(self.dir.join(name))?, out)?;
+        }
+        let mut world = World::default();
+        let segments = self.hub.log().backup(out, &mut |head| {
+            let found = self.hub.read(|now| (now.head == head).then(|| now.clone()));
+            found.map(|found| world = found).is_some()
+        })?;
+        out.start_file(OBJECTS_FILE)?;
+        // Blobs come first, because they may be deleted at any moment. One with several owners is listed once.
+        let mut previous = None;
+        for (digest, bytes) in world.tenants.blobs().from(Digest::default()) {
+            if previous.replace(digest) != Some(digest) {
+                writeln!(out, "{}", Object { is_blob: true, digest, bytes })?;
+            }
+        }
+        for segment in segments.intact {
+            writeln!(out, "{}", Object { is_blob: false, digest: segment.digest, bytes: segment.bytes })?;
+        }
+        let last_index = EventIndex(world.head.events);
+        let manifest = Manifest {
+            cluster: world.genesis.hex(),
+            node: self.hub.node().to_string(),
+            time: self.hub.clock().now().to_string(),
+            last_index,
+            head: world.head.digest.to_string(),
+            state: world.state_digest().digest.to_string(),
+            damaged: segments.damaged,
+            files: out.digests(),
+        };
+        out.start_file(MANIFEST_FILE)?;
+        serde_json::to_writer_pretty(&mut *out, &manifest)?;
+        out.finish().map(|()| last_index)
+    }
+}

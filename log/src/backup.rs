@@ -1,0 +1,187 @@
+//! Copies a running node's log, and creates a log from such a copy.
+//!
+//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. Their order
+//! matters: the projection is at least as new as the snapshot, and the entries reach at least as far as the projection.
+
+use crate::apply::AppliedProgress;
+use crate::archive::{Archive, SegmentFile};
+use crate::encoding::{decode_entry, entry_pieces, from_bytes, to_bytes};
+use crate::files::AsWrite;
+use crate::log::SealedSegment;
+use crate::machine::Machine;
+use crate::options::Options;
+use crate::snapshot;
+use crate::store::LogStore;
+use crate::types::LogId;
+use forge_event::{Digest, EventIndex, Head};
+use futures::FutureExt;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The newest snapshot, if the node has one.
+const SNAPSHOT_FILE: &str = "snapshot";
+const PROJECTION_FILE: &str = "projection";
+/// A [`Header`], then Raft entries. Each is preceded by its length as a little-endian `u64`.
+const ENTRIES_FILE: &str = "entries";
+/// A restore appends this much at a time.
+const APPEND_BYTES: usize = 1 << 20;
+/// How often a backup tries to catch the state between two batches, and the pause after each attempt.
+const CAPTURES_MAX: u32 = 10_000;
+const CAPTURE_PAUSE: Duration = Duration::from_millis(1);
+
+/// Receives the files of a backup, one after the other.
+pub trait BackupWriter: Write {
+    /// Starts the next file. Its name is not a path.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    fn start_file(&mut self, name: &str) -> io::Result<()>;
+}
+
+/// The archive that a backup refers to.
+#[derive(Clone, Debug)]
+pub struct BackupSegments {
+    /// The segments to fetch, including the base of a pruned archive.
+    pub intact: Vec<SealedSegment>,
+    /// Inclusive ranges of events that the node cannot read.
+    pub damaged: Vec<(EventIndex, EventIndex)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    /// The name of the snapshot in the log's directory.
+    snapshot: Option<String>,
+    segments: Vec<(String, SealedSegment)>,
+    /// The entry before the first one in the file.
+    before: Option<LogId>,
+}
+
+fn unavailable() -> io::Error {
+    io::Error::other("this node is still fetching the log from its peers; try again, or use another node")
+}
+
+/// See [`Log::backup`](crate::Log::backup). The caller keeps the log from being purged meanwhile.
+pub(crate) fn write(
+    (store, archive): (&LogStore, &Archive),
+    (machine, progress): (&dyn Machine, &AppliedProgress),
+    out: &mut dyn BackupWriter,
+    capture: &mut dyn FnMut(Head) -> bool,
+) -> io::Result<BackupSegments> {
+    if archive.is_incomplete() {
+        return Err(unavailable());
+    }
+    let (segments, damaged) = (archive.files_held(), archive.damaged());
+    let snapshot = snapshot::newest(&archive.files)?;
+    let mut covered = None;
+    if let Some(file) = &snapshot {
+        covered = file.verify()?.log_id.map(|id| id.index);
+        out.start_file(SNAPSHOT_FILE)?;
+        io::copy(&mut file.bytes(), out)?;
+    }
+    out.start_file(PROJECTION_FILE)?;
+    machine.export_projection(out)?;
+    let mut positions = (0..CAPTURES_MAX).map(|_| progress.readable(machine));
+    let end = positions.find(|position| {
+        let is_captured = capture(position.head);
+        if !is_captured {
+            std::thread::sleep(CAPTURE_PAUSE);
+        }
+        is_captured
+    });
+    let end = end.and_then(|end| end.log_id).ok_or_else(unavailable)?.index + 1;
+
+    // Entries are needed from wherever the snapshot or the archive ends, whichever is earlier.
+    let before = covered.min(segments.last().map(|last| last.sealed.raft_index));
+    let header = Header {
+        snapshot: snapshot.map(|file| file.name),
+        segments: segments.iter().map(|file| (file.name.clone(), file.sealed)).collect(),
+        before: before.map(|index| id_at(store, index)).transpose()?,
+    };
+    out.start_file(ENTRIES_FILE)?;
+    write_record(out, &to_bytes(&header), &[])?;
+    let mut next = before.map_or(0, |index| index + 1);
+    while next < end {
+        let entries = store.slice(next, end)?;
+        entries.first().filter(|first| first.log_id.index == next).ok_or_else(unavailable)?;
+        next += entries.len() as u64;
+        for entry in &entries {
+            let (head, rest) = entry_pieces(entry);
+            write_record(out, &head, rest)?;
+        }
+    }
+    let is_intact = |sealed: &SealedSegment| damaged.iter().all(|(first, _)| *first != sealed.first());
+    let intact = segments.iter().map(|file| file.sealed).filter(is_intact).collect();
+    Ok(BackupSegments { intact, damaged })
+}
+
+/// Returns the ID of an entry that is in the store or was the last to be purged.
+fn id_at(store: &LogStore, index: u64) -> io::Result<LogId> {
+    let held = store.slice(index, index + 1)?.first().map(|entry| entry.log_id);
+    let purged = || store.clone().get_log_state().now_or_never()?.ok()?.last_purged_log_id;
+    held.or_else(purged).filter(|id| id.index == index).ok_or_else(unavailable)
+}
+
+fn write_record(out: &mut dyn Write, head: &[u8], rest: &[u8]) -> io::Result<()> {
+    let length = (head.len() + rest.len()) as u64;
+    [&length.to_le_bytes()[..], head, rest].into_iter().try_for_each(|piece| out.write_all(piece))
+}
+
+fn read_record(input: &mut impl Read) -> io::Result<Vec<u8>> {
+    let (mut length, mut record) = ([0; 8], Vec::new());
+    input.read_exact(&mut length)?;
+    let length = u64::from_le_bytes(length);
+    let read = input.take(length).read_to_end(&mut record)?;
+    if read as u64 == length { Ok(record) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+/// Fills an empty log, and its machine's projection, from the files that [`Log::backup`](crate::Log::backup) wrote to
+/// `backup`. Blocks.
+///
+/// Returns the path, relative to the log's directory, and the digest of each segment that the caller must put there.
+/// The log has no vote yet, so call [`make_sole_voter`](crate::make_sole_voter) before opening it.
+///
+/// # Errors
+/// On I/O errors, or if a file is malformed.
+pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> io::Result<Vec<(String, Digest)>> {
+    let open = |name| File::open(backup.join(name)).map(BufReader::new);
+    let mut entries = open(ENTRIES_FILE)?;
+    let header: Header = from_bytes(&read_record(&mut entries)?, "a backup's header").map_err(io::Error::other)?;
+    let mut names = header.segments.iter().map(|(name, _)| name).chain(&header.snapshot);
+    if let Some(name) = names.find(|name| name.starts_with('/') || name.contains("..")) {
+        return Err(io::Error::other(format!("the backup names a file outside the log's directory: {name}")));
+    }
+    machine.import_projection(&mut open(PROJECTION_FILE)?)?;
+    if let Some(name) = &header.snapshot {
+        let mut file = options.files.create(name)?;
+        io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
+        file.finish()?;
+    }
+    for (name, sealed) in &header.segments {
+        SegmentFile { name: name.clone(), sealed: *sealed }.write_sidecar(&options.files)?;
+    }
+    let mut store = LogStore::open(&options, watch::Sender::new(None))?;
+    let appended = append(&mut store, header.before, &mut entries).await;
+    store.close().await;
+    appended.map(|()| header.segments.into_iter().map(|(name, sealed)| (name, sealed.digest)).collect())
+}
+
+async fn append(store: &mut LogStore, before: Option<LogId>, input: &mut BufReader<File>) -> io::Result<()> {
+    if let Some(before) = before {
+        store.purge(before).await?;
+    }
+    while !input.fill_buf()?.is_empty() {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while bytes < APPEND_BYTES && !input.fill_buf()?.is_empty() {
+            let record = read_record(input)?;
+            bytes += record.len();
+            entries.push(decode_entry(&record.into()).map_err(io::Error::other)?);
+        }
+        store.blocking_append(entries).await.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
