@@ -5,6 +5,7 @@
 //!
 //! * [`node`]: configuration, the data directory, startup and shutdown
 //! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
+//! * [`retention`]: the deletion of what has expired
 //! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
 //! * [`telemetry`]: metrics and log lines
@@ -20,6 +21,7 @@ pub mod handle;
 pub mod ingress;
 pub mod node;
 pub mod planner;
+pub mod retention;
 pub mod sequencer;
 pub mod storage;
 pub mod telemetry;

@@ -270,6 +270,19 @@ pub trait Adapter: Sync + Send + Debug {
         Ok(())
     }
 
+    /// Returns the input that lists further inputs, if the spec has one.
+    fn manifest(&self, _spec: &[u8]) -> Option<Digest> {
+        None
+    }
+
+    /// Returns the blobs that a [manifest](Adapter::manifest) lists. The job holds them, so that they are not deleted.
+    ///
+    /// # Errors
+    /// The job fails with this fault.
+    fn listed_inputs(&self, _manifest: &Digest, _blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
+        Ok(Vec::new())
+    }
+
     /// Splits the next stage into shards. The plan may depend on the results of all earlier stages.
     ///
     /// # Errors

@@ -1,9 +1,8 @@
 //! A real S3 server behind a proxy that counts presigned downloads and can delay a DELETE.
 
 use crate::client::install_crypto_provider;
-use crate::until::{until, within};
+use crate::until::until;
 use forge_hub::node::free_port::free_port;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -45,8 +44,6 @@ struct ProxyState {
 }
 
 struct Ports {
-    master: u16,
-    master_grpc: u16,
     filer: u16,
     filer_grpc: u16,
     s3: u16,
@@ -66,7 +63,7 @@ impl S3Server {
             "actions": ["Read", "Write", "List"]}]});
         std::fs::write(dir.path().join("users.json"), user.to_string()).expect("a file");
         let [master, master_grpc, volume, volume_grpc, filer, filer_grpc, s3, s3_grpc] = free_ports();
-        let ports = Ports { master, master_grpc, filer, filer_grpc, s3, s3_grpc };
+        let ports = Ports { filer, filer_grpc, s3, s3_grpc };
         let storage = run(
             &program,
             dir.path(),
@@ -156,11 +153,6 @@ impl S3Server {
 
     /// Returns the keys of all objects.
     pub async fn keys(&self) -> Vec<String> {
-        self.objects().await.into_iter().map(|(key, _)| key).collect()
-    }
-
-    /// Returns the key and modification time of every object.
-    async fn objects(&self) -> Vec<(String, jiff::Timestamp)> {
         let (root, mut objects, mut pending) = (self.bucket_url(), Vec::new(), vec![String::new()]);
         while let Some(dir) = pending.pop() {
             let url = format!("{root}{dir}/?limit=10000");
@@ -174,8 +166,7 @@ impl S3Server {
                 if entry["Mode"].as_u64().is_some_and(|mode| mode & (1 << 31) != 0) {
                     pending.push(path);
                 } else {
-                    let modified = entry["Mtime"].as_str().and_then(|text| text.parse().ok());
-                    objects.push((path, modified.expect("entries have modification times")));
+                    objects.push(path);
                 }
             }
         }
@@ -193,62 +184,6 @@ impl S3Server {
         let response = sent.expect("a response");
         assert!(response.status().is_success(), "{response:?}");
     }
-
-    /// Moves the modification times of all objects under `dir` into the past.
-    pub async fn backdate(&self, dir: &str, by: Duration) {
-        let below: Vec<_> = self.objects().await.into_iter().filter(|(key, _)| key.starts_with(dir)).collect();
-        let path = self.dir.path().join("metadata");
-        let file = path.display();
-        self.shell(&format!("fs.meta.save -o {file} /buckets/{BUCKET}{dir}")).await;
-        let mut entries = std::fs::read(&path).expect("the server's metadata");
-        let times: BTreeSet<i64> = below.iter().map(|(_, modified)| modified.as_second()).collect();
-        // Ascending order ensures that no timestamp is shifted twice.
-        for modified in times {
-            let (from, to) = (time_field(modified), time_field(modified - by.as_secs() as i64));
-            for at in 0..entries.len() - from.len() {
-                if entries[at..].starts_with(&from) {
-                    entries[at..at + to.len()].copy_from_slice(&to);
-                }
-            }
-        }
-        // Duplicate the entries, because `fs.meta.load` does not wait for the last one to be applied.
-        entries.extend_from_within(..);
-        std::fs::write(&path, entries).expect("a file");
-        self.shell(&format!("fs.meta.load {file}")).await;
-        let before: BTreeMap<_, _> = below.into_iter().collect();
-        until("the objects are backdated", async || {
-            let now = self.objects().await;
-            let older =
-                now.iter().filter(|(key, modified)| before.get(key).is_some_and(|then| modified < then)).count();
-            (older == before.len()).then_some(())
-        })
-        .await;
-    }
-
-    /// Runs a command in the server's shell.
-    async fn shell(&self, line: &str) {
-        let Ports { master, master_grpc, filer, filer_grpc, .. } = self.ports;
-        let mut shell = Command::new(&self.program)
-            .args(["shell", &format!("-master=127.0.0.1:{master}.{master_grpc}")])
-            .arg(format!("-filer=127.0.0.1:{filer}.{filer_grpc}"))
-            .current_dir(self.dir.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .expect("start `weed shell`");
-        let mut input = shell.stdin.take().expect("stdin is piped");
-        input.write_all(format!("{line}\n").as_bytes()).await.expect("write to the shell");
-        drop(input);
-        assert!(within("the shell exits", shell.wait()).await.expect("an exit status").success(), "{line}");
-    }
-}
-
-/// Encodes a modification time as the server's metadata stores it: protobuf field 2, in Unix seconds. Postcard uses the
-/// same varint encoding.
-fn time_field(seconds: i64) -> Vec<u8> {
-    postcard::to_stdvec(&(0x10_u8, seconds as u64)).expect("integers are serializable")
 }
 
 impl Drop for S3Server {

@@ -7,4 +7,5 @@ mod pruning;
 mod quic;
 mod recover;
 mod rest;
+mod retention;
 mod verify_log;

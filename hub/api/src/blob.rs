@@ -2,10 +2,11 @@
 
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{self, Request, filled, request};
+use crate::file::OCTET_STREAM;
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Type, list};
-use forge_event::{Digest, DurationMs};
-use forge_projections::FieldFault;
+use forge_event::{Digest, DurationMs, ProjectId};
+use forge_projections::{FieldFault, World};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -13,6 +14,8 @@ use utoipa::ToSchema;
 
 /// Maximum number of digests per request.
 pub const DIGESTS_MAX: usize = 1000;
+/// Maximum number of jobs that are listed for one blob.
+const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
 const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
 
@@ -75,6 +78,44 @@ pub struct SignedUrl {
 pub struct StoredBlob {
     pub digest: String,
     pub bytes: u64,
+}
+
+/// A file that a project has uploaded, or that one of its jobs has produced.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Blob {
+    pub digest: String,
+    pub bytes: u64,
+    #[schema(example = "sst_1998.nc")]
+    pub name: Option<String>,
+    pub media_type: String,
+    /// Whether a client uploaded the blob. If not, it is deleted with the last of its jobs.
+    pub uploaded: bool,
+    /// Up to 10 of the jobs that hold the blob: open jobs that use it, and finished ones whose output it is.
+    pub jobs: Vec<String>,
+    /// When the blob was last stored, or a job that used it finished.
+    pub last_used_at: String,
+    /// When the retention period will delete the blob. Null if there is none, or while a job holds the blob.
+    pub expires_at: Option<String>,
+}
+
+impl Blob {
+    /// Returns `None` if the project's clients cannot see such a blob.
+    pub fn of(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> {
+        let blobs = world.tenants.blobs();
+        let blob = blobs.visible(project, digest)?;
+        let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
+        let period = world.retention_of(project).filter(|_| jobs.is_empty());
+        Some(Blob {
+            digest: digest.to_string(),
+            bytes: blob.bytes,
+            name: blob.name.as_deref().map(String::from),
+            media_type: blob.media_type.as_deref().unwrap_or(OCTET_STREAM).into(),
+            uploaded: blob.is_uploaded,
+            jobs,
+            last_used_at: blob.used_at.to_string(),
+            expires_at: period.map(|period| blob.used_at.after(period).to_string()),
+        })
+    }
 }
 
 /// The operation that a signed URL permits.

@@ -57,7 +57,7 @@ pub struct LimitsChangeRequest {
 }
 
 /// Distinguishes an explicit null, `Some(None)`, from an absent field, `None`.
-fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 

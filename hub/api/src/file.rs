@@ -43,7 +43,8 @@ pub struct InputFile {
     #[schema(example = "members.0")]
     pub field: String,
     pub digest: String,
-    pub bytes: u64,
+    /// `null` if the file has been deleted.
+    pub bytes: Option<u64>,
     /// The file's name when the job was submitted; `null` if it was uploaded without one.
     #[schema(example = "sst_1998.nc")]
     pub name: Option<String>,
@@ -60,13 +61,13 @@ impl InputFile {
         }
         let input = |(field, digest): (String, Digest)| {
             let name = job.input_names.get(job.submitted.inputs.binary_search(&digest).ok()?)?;
-            let blob = world.tenants.blobs().get(job.project(), &digest)?;
+            let blob = world.tenants.blobs().get(job.project(), &digest);
             Some(InputFile {
                 field,
                 digest: digest.to_string(),
-                bytes: blob.bytes,
+                bytes: blob.map(|blob| blob.bytes),
                 name: name.as_deref().map(String::from),
-                media_type: blob.media_type.as_deref().unwrap_or(OCTET_STREAM).into(),
+                media_type: blob.and_then(|blob| blob.media_type.as_deref()).unwrap_or(OCTET_STREAM).into(),
             })
         };
         references.into_iter().filter_map(input).collect()
@@ -221,7 +222,8 @@ mod tests {
             [(Some("holiday.v2.MOV"), "holiday.v2.mp4"), (Some("../x"), "x.mp4"), (None, "output.mp4")]
         {
             let (digest, name) = (Digest([1; 32]).to_string(), source.map(String::from));
-            let input = InputFile { field: "input".into(), digest, bytes: 9, name, media_type: OCTET_STREAM.into() };
+            let input =
+                InputFile { field: "input".into(), digest, bytes: Some(9), name, media_type: OCTET_STREAM.into() };
             assert_eq!(output_name(&report, &output, &[input]), expected);
         }
     }

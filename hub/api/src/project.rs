@@ -88,8 +88,8 @@ impl Quota {
             used: Used {
                 credits: world.ledger.escrow(id).to_string(),
                 shards: load.started_count,
-                blob_bytes: project.blob_bytes,
-                blob_count: project.blob_count,
+                blob_bytes: world.tenants.blobs().usage(id).bytes,
+                blob_count: world.tenants.blobs().usage(id).count,
                 vmem_bytes: load.accumulator_bytes,
                 credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
                 submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),

@@ -1,13 +1,28 @@
-//! The cluster's settings for finished jobs.
+//! The cluster's settings for finished jobs, and the retention periods of projects.
 
+use crate::change::present;
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{Request, request};
 use crate::text;
-use forge_event::RetentionChanged;
+use forge_adapters::fields::Type;
+use forge_event::{DurationMs, ProjectId, ProjectRetentionSet, RetentionChanged};
+use forge_projections::rules::RETENTION_MS;
 use forge_projections::{FieldFault, World};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
+
+/// The type of a retention period in a request.
+fn period() -> Type {
+    formats::ttl::<{ *RETENTION_MS.start() }, { *RETENTION_MS.end() }>("a duration between 1s and 36500d")
+}
+
+/// Formats a period in the largest unit that divides it: `30d`, `90m`.
+fn show_period(period: DurationMs) -> String {
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
+    let (unit, ms) = units.into_iter().find(|(_, ms)| period.0.is_multiple_of(*ms)).unwrap_or(("ms", 1));
+    format!("{}{unit}", period.0 / ms)
+}
 
 /// What happens to finished jobs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -15,11 +30,15 @@ pub struct Retention {
     /// How long a finished job stays in memory before it moves to disk, where it remains readable.
     #[schema(example = "600s")]
     pub retire_after: String,
+    /// The longest that any project keeps its finished jobs and unused uploads. Null means no limit.
+    #[schema(example = "365d")]
+    pub period: Option<String>,
 }
 
 impl Retention {
     pub fn of(world: &World) -> Retention {
-        Retention { retire_after: text::show_duration(world.jobs.retire_after()) }
+        let period = world.tenants.cluster_retention().map(show_period);
+        Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
     }
 }
 
@@ -28,6 +47,9 @@ request! {
     pub struct RetentionRequest {
         /// How long a finished job stays in memory before it moves to disk. At most 30d.
         retire_after: Option<String> = optional(formats::duration()),
+        /// Delete every project's finished jobs and unused uploads after this long. Null lifts the limit.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        period: Option<Option<String>> = optional(period()),
     }
 }
 
@@ -36,6 +58,50 @@ request! {
 /// # Errors
 /// One fault per invalid field.
 pub fn read(body: &Value) -> Result<RetentionChanged, Vec<FieldFault>> {
-    let RetentionRequest { retire_after } = Request::read(body)?;
-    Ok(RetentionChanged { retire_after: retire_after.as_deref().map(valid_duration) })
+    let RetentionRequest { retire_after, period } = Request::read(body)?;
+    let period = period.map(|period| period.as_deref().map(valid_duration));
+    Ok(RetentionChanged { retire_after: retire_after.as_deref().map(valid_duration), period })
+}
+
+request! {
+    /// Body of `PUT /v1/projects/{id}/retention`.
+    pub struct ProjectRetentionRequest {
+        /// How long finished jobs and unused uploads are kept. If null or omitted, only the cluster's period applies.
+        period: Option<String> = optional(period()),
+    }
+}
+
+/// Validates a [`ProjectRetentionRequest`].
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn read_project(body: &Value, project: ProjectId) -> Result<ProjectRetentionSet, Vec<FieldFault>> {
+    let period = ProjectRetentionRequest::read(body)?.period;
+    Ok(ProjectRetentionSet { project, period: period.as_deref().map(valid_duration) })
+}
+
+/// How long a project's finished jobs and unused uploads are kept. Null means until they are deleted.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ProjectRetention {
+    #[schema(example = "p7")]
+    pub project: String,
+    /// The project's own period.
+    #[schema(example = "30d")]
+    pub period: Option<String>,
+    /// The period that the operator has set for all projects.
+    pub cluster_period: Option<String>,
+    /// The shorter of the two, which applies.
+    pub effective_period: Option<String>,
+}
+
+impl ProjectRetention {
+    /// Returns `None` if there is no such project.
+    pub fn of(id: ProjectId, world: &World) -> Option<ProjectRetention> {
+        Some(ProjectRetention {
+            project: id.to_string(),
+            period: world.tenants.project(id)?.retention.map(show_period),
+            cluster_period: world.tenants.cluster_retention().map(show_period),
+            effective_period: world.retention_of(id).map(show_period),
+        })
+    }
 }

@@ -159,7 +159,7 @@ impl BlobChecks {
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
         let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
-        let kept = || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_kept(project, digest, id)));
+        let kept = || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_held_by(project, digest, id)));
         // The agent may have uploaded them through another node, so catch up first.
         if !kept() && hub.barrier().await.is_err() {
             return Err(Fault::new(UNREADABLE, "this node could not catch up with the log"));

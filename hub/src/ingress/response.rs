@@ -136,6 +136,11 @@ pub fn mark_replayed(mut response: Response, replayed: bool) -> Response {
     response
 }
 
+/// Builds the response to a deletion that was committed at `index`.
+pub fn no_content(index: EventIndex, replayed: bool) -> Response {
+    mark_replayed(with_log_index(StatusCode::NO_CONTENT.into_response(), index), replayed)
+}
+
 /// Sets a header. The value must be visible ASCII.
 pub fn set_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     match HeaderValue::from_str(value) {

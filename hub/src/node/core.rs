@@ -97,6 +97,7 @@ pub fn start(parts: CoreParts) -> Core {
     );
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics)));
+    tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
     let (blob_sender, blob_links) = mpsc::channel(LINKS_MAX);
     tasks.spawn(run_until(stop, serve_links(peers.clone(), inbox, joining, blob_sender)));

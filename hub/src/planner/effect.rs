@@ -1,6 +1,6 @@
 //! Executes planning and reduction effects. They run outside the state machine, at least once, within the node's budget.
 
-use super::{Planner, plan, reduce};
+use super::{Planner, inputs, plan, reduce};
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
 use crate::storage::blobs::View;
@@ -25,6 +25,14 @@ pub(super) struct Context<'a> {
 
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
+    let failed = |code: &str, detail: &str| -> Fact {
+        EffectFailed { effect, try_number, code: code.into(), detail: text::clean(detail, DETAIL_BYTES_MAX) }.into()
+    };
+    if let EffectId::Plan { job, stage: 0 } = effect
+        && let Err(fault) = inputs::hold_listed(planner, project, job).await
+    {
+        return failed(fault.code, &fault.detail);
+    }
     let Planner { hub, blobs: store, budget } = planner.clone();
     let runtime = Handle::current();
     let work = move |meter: &Meter| {
@@ -42,7 +50,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
         Ok(Err(fault)) => (fault.code, fault.detail),
         Err(error) => error.failure(if matches!(effect, EffectId::Plan { .. }) { "planning" } else { "reduction" }),
     };
-    EffectFailed { effect, try_number, code: code.into(), detail: text::clean(&detail, DETAIL_BYTES_MAX) }.into()
+    failed(code, &detail)
 }
 
 pub(super) fn fault(code: &'static str, detail: String) -> Fault {

@@ -85,6 +85,17 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::ProjectChanged(e) => {
             line!(info, index, "project changed", project = %e.project, name = e.name, weight = e.weight, key);
         }
+        Event::ProjectRetentionSet(e) => {
+            line!(info, index, "retention period set", project = %e.project, period_ms = e.period.map(|period| period.0), key);
+        }
+        Event::ProjectDeleted(e) => {
+            line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
+        }
+        // Expiries are too frequent to log.
+        Event::BlobDeleted(e) if key.is_some() => {
+            line!(info, index, "blob deleted", project = %e.project, digest = %e.digest, key);
+        }
+        Event::JobDeleted(e) if key.is_some() => line!(info, index, "job deleted", job = %e.job, key),
         Event::KeyRevoked(e) => line!(info, index, "API key revoked", revoked = %e.key, key),
         _ => {}
     }
@@ -111,7 +122,8 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         }
         Event::RetentionChanged(e) => {
             let retire_after_ms = e.retire_after.map(|delay| delay.0);
-            line!(info, index, "retention settings changed", retire_after_ms, key);
+            let period = e.period.map(|period| period.map_or("none".into(), |period| format!("{}ms", period.0)));
+            line!(info, index, "retention settings changed", retire_after_ms, period, key);
         }
         Event::AgentKeyReplaced(e) => line!(warn, index, "agent key replaced", agent = %e.agent),
         Event::AgentProvenWrong(e) => {

@@ -133,6 +133,16 @@ pub struct JobCancelRequested {
     pub reason: Option<String>,
 }
 
+/// Deletes a finished job and releases its outputs. Without an API key, its retention period has passed.
+///
+/// The job may have retired, so the event carries what admission needs to know about it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct JobDeleted {
+    pub project: ProjectId,
+    pub job: JobId,
+    pub ended_at: crate::Timestamp,
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EffectStarted {
     pub effect: EffectId,
@@ -147,6 +157,13 @@ pub struct EffectFailed {
     pub try_number: u8,
     pub code: String,
     pub detail: String,
+}
+
+/// Some of the files that a job's manifest lists. The job holds them like the inputs in its spec.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct JobInputsListed {
+    pub job: JobId,
+    pub digests: Vec<Digest>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -213,6 +230,8 @@ pub struct JobRetired {
 pub struct RetentionChanged {
     /// How long after its end a job retires.
     pub retire_after: Option<DurationMs>,
+    /// The longest retention period of any project, or `Some(None)` for no limit.
+    pub period: Option<Option<DurationMs>>,
 }
 
 impl RetentionChanged {

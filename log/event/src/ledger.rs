@@ -40,6 +40,8 @@ pub struct CreditsRevoked {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditHeld {
     pub job: JobId,
+    /// The job's project. Every event that can change its balance names it, so that statements outlive deleted jobs.
+    pub project: ProjectId,
     pub amount: Credits,
 }
 
@@ -80,6 +82,7 @@ pub struct CreditAccrued {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditVoided {
     pub job: JobId,
+    pub project: ProjectId,
     pub of: TransferId,
     pub results: Vec<PaidResults>,
 }
@@ -87,6 +90,7 @@ pub struct CreditVoided {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditReleased {
     pub job: JobId,
+    pub project: ProjectId,
     pub of: TransferId,
     pub amount: Credits,
 }
@@ -95,6 +99,7 @@ pub struct CreditReleased {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditRefunded {
     pub job: JobId,
+    pub project: ProjectId,
     pub amount: Credits,
 }
 

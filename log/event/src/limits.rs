@@ -22,6 +22,8 @@ pub const CRASHED_SHARDS_MAX: usize = 256;
 pub const GRACE_MS_MAX: u64 = 600_000;
 /// Maximum length of a project, provider or job name, and of a label's key or value.
 pub const NAME_BYTES_MAX: usize = 255;
+/// Maximum number of digests in one `job.inputs_listed` event.
+pub const LISTED_INPUTS_MAX: usize = 1024;
 /// Maximum number of labels on a job.
 pub const LABELS_MAX: usize = 64;
 /// Maximum number of entries in a list of regions or software.

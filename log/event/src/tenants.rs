@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::named;
-use crate::time::Timestamp;
+use crate::time::{DurationMs, Timestamp};
 use crate::unit::Credits;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -55,6 +55,22 @@ pub struct QuotaSet {
     pub replaces: Option<EventIndex>,
 }
 
+/// Sets how long a project keeps its finished jobs and unused uploads.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProjectRetentionSet {
+    pub project: ProjectId,
+    /// `None` for no limit of the project's own.
+    pub period: Option<DurationMs>,
+}
+
+/// Closes a project and revokes its API keys. Its jobs and blobs expire at once.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProjectDeleted {
+    pub project: ProjectId,
+    /// The project's available credits, which return to `equity:issued`.
+    pub balance: Credits,
+}
+
 named! {
     /// A permission granted to an API key.
     pub enum Scope {
@@ -99,12 +115,21 @@ pub struct BlobRecorded {
     pub project: ProjectId,
     pub digest: Digest,
     pub bytes: u64,
-    /// For an intermediate blob, the job whose completion deletes it. `None` if the project owns the blob.
+    /// The open job that wrote the blob and holds it, or `None` for a client's upload.
     pub job: Option<JobId>,
     /// The agent that uploaded the blob, and its lease, which is one of `job`.
     pub uploader: Option<(AgentId, LeaseId)>,
-    /// The file name. A job's named blobs are its outputs, which the project keeps if the job succeeds.
+    /// The file name. The blobs that a job names are its outputs, which it keeps if it succeeds.
     pub name: Option<String>,
     /// The media type, such as `video/mp4`.
     pub media_type: Option<String>,
+    /// Whether the contents were not stored again, because the project had the blob. It must still have it.
+    pub is_reused: bool,
+}
+
+/// Deletes an upload that no job holds. Without an API key, its retention period has passed.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct BlobDeleted {
+    pub project: ProjectId,
+    pub digest: Digest,
 }

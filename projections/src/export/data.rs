@@ -63,8 +63,7 @@ impl Context<'_> {
     }
 
     fn entries(&self) -> Vec<LedgerPosting> {
-        let entries =
-            self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.ledger.entries_of(self.event, self.job));
+        let entries = self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.ledger.entries_of(self.event));
         let entries = entries.into_iter().flatten();
         entries
             .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
@@ -140,6 +139,8 @@ event_data! { |e, cx|
         submissions_per_minute: Option<u32> = e.quota.submissions_per_minute,
         replaces: Option<EventIndex>,
     }
+    ProjectRetentionSet "project.retention_set" { period_ms: Option<u64> = e.period.map(|period| period.0) }
+    ProjectDeleted "project.deleted" { balance: String, entries: Vec<LedgerPosting> = cx.entries() }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,
         expires_at: Option<String>, digest: Digest,
@@ -149,6 +150,7 @@ event_data! { |e, cx|
     BlobRecorded "blob.recorded" {
         digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
     }
+    BlobDeleted "blob.deleted" { digest: Digest }
 
     ProviderCreated "provider.created" { name: String }
     EnrolmentCreated "enrolment.created" {
@@ -187,6 +189,8 @@ event_data! { |e, cx|
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
     }
+    JobDeleted "job.deleted" { ended_at: String }
+    JobInputsListed "job.inputs_listed" { digests: Vec<Digest> }
     JobCancelRequested "job.cancel_requested" { reason: Option<String> }
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {
@@ -221,7 +225,11 @@ event_data! { |e, cx|
     JobFailed "job.failed" { code: String, detail: String }
     JobCancelled "job.cancelled" { reason: Option<String> }
     JobRetired "job.retired" { job: String }
-    RetentionChanged "retention.changed" { retire_after_ms: Option<u64> = e.retire_after.map(|delay| delay.0) }
+    RetentionChanged "retention.changed" {
+        retire_after_ms: Option<u64> = e.retire_after.map(|delay| delay.0),
+        period_changed: bool = e.period.is_some(),
+        period_ms: Option<u64> = e.period.flatten().map(|period| period.0),
+    }
     StagesCompared "stages.compared" { changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
@@ -331,6 +339,7 @@ impl EventData {
             | EventData::CreditPosted { entries, .. }
             | EventData::CreditForfeited { entries, .. }
             | EventData::CreditShared { entries, .. }
+            | EventData::ProjectDeleted { entries, .. }
             | EventData::PayoutConfirmed { entries, .. } => entries,
             _ => &[],
         }

@@ -178,6 +178,9 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::ProjectChanged(e) => e.project.to_string(),
         Event::QuotaSet(e) => e.project.to_string(),
         Event::BlobRecorded(e) => e.project.to_string(),
+        Event::BlobDeleted(e) => e.project.to_string(),
+        Event::ProjectRetentionSet(e) => e.project.to_string(),
+        Event::ProjectDeleted(e) => e.project.to_string(),
         // Effect events carry the job ID in `data`.
         Event::EffectStarted(_) | Event::EffectFailed(_) => return None,
         other => return job_of(index, other).map(|job| job.to_string()),

@@ -101,6 +101,16 @@ impl Jobs {
         self.retire_after.unwrap_or(RETIRE_AFTER)
     }
 
+    /// Returns the finished jobs that no event can change any more with the times at which they ended, oldest first.
+    pub fn settled(&self) -> impl Iterator<Item = (Timestamp, JobId)> {
+        self.settled.keys().copied()
+    }
+
+    /// Returns whether a job is one of [`Jobs::settled`].
+    pub fn is_settled(&self, id: JobId) -> bool {
+        self.get(id).and_then(|job| job.ended_at).is_some_and(|at| self.settled.contains(&(at, id)))
+    }
+
     /// Returns the job that retires next, and when.
     pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
         let (ended_at, id) = *self.settled.first_key()?;

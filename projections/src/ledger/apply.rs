@@ -15,7 +15,7 @@ impl Ledger {
     /// If the entries do not sum to zero, or overdraw a verification budget or an account that must not be negative.
     pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, now: Now) -> Vec<Entry> {
         let transfer = TransferId::from_event(now.index);
-        let mut entries = self.entries_of(event, event.job().and_then(|id| jobs.get(id))).unwrap_or_default();
+        let mut entries = self.entries_of(event).unwrap_or_default();
         match event {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {

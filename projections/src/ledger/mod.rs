@@ -149,6 +149,11 @@ impl Ledger {
         Credits(self.escrow.get(&project).copied().unwrap_or(0))
     }
 
+    /// Returns whether a payment for one of a project's jobs can still be voided.
+    pub(crate) fn has_unsigned_payments(&self, project: ProjectId) -> bool {
+        self.accruals.iter().any(|(_, accrual)| accrual.project == project)
+    }
+
     /// Returns what the hub may still spend on a project's spot checks, reruns and refunds.
     pub fn verification_budget(&self, project: ProjectId) -> Credits {
         self.verification_budgets.get(&project).copied().unwrap_or_default()
@@ -270,27 +275,27 @@ impl Ledger {
         Some((Credits(split.charge), Credits(split.payout)))
     }
 
-    /// Returns the entries of a transfer, given any state from the event onwards and the event's job.
+    /// Returns the entries of a transfer, given any state from the event onwards.
     ///
     /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state before it.
-    pub(crate) fn entries_of(&self, event: &Event, job: Option<&Job>) -> Option<Vec<Entry>> {
+    pub(crate) fn entries_of(&self, event: &Event) -> Option<Vec<Entry>> {
         use Account::*;
-        let available = job.map(|job| ProjectAvailable(job.project()));
         Some(match event {
             Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
             Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
-            Event::CreditHeld(e) => transfer(available?, JobEscrow(e.job), e.amount),
+            Event::CreditHeld(e) => transfer(ProjectAvailable(e.project), JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
                 let payer = if e.purpose == Purpose::Result { JobEscrow(e.job) } else { HubVerification };
                 Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)
             }
-            Event::CreditReleased(e) => transfer(JobEscrow(e.job), available?, e.amount),
-            Event::CreditRefunded(e) => transfer(HubVerification, available?, e.amount),
+            Event::CreditReleased(e) => transfer(JobEscrow(e.job), ProjectAvailable(e.project), e.amount),
+            Event::CreditRefunded(e) => transfer(HubVerification, ProjectAvailable(e.project), e.amount),
             Event::CreditPosted(e) => transfer(ProviderHeld(e.provider), ProviderPayable(e.provider), e.amount),
             Event::CreditForfeited(CreditForfeited { provider, amount, .. })
             | Event::CreditShared(CreditShared { provider, amount, .. }) => {
                 transfer(ProviderHeld(*provider), HubVerification, *amount)
             }
+            Event::ProjectDeleted(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.balance),
             Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
             _ => return None,
         })

@@ -1,6 +1,6 @@
 //! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
 
-use super::{jobs, results, verification};
+use super::{deletion, jobs, results, verification};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
@@ -33,6 +33,10 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             super::blobs::admit(world, e, adapters)?;
             world.tenants.admit(fact)
         }
+        Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
+        Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
+        Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),
+        Event::ProjectDeleted(e) => deletion::admit_project(world, e, at),
 
         Event::ProviderCreated(_)
         | Event::EnrolmentCreated(_)
@@ -67,9 +71,12 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::JobCancelRequested(e) => jobs::admit::open_job(world, by, e.job, "cancel the job").map(drop),
         Event::EffectStarted(e) => jobs::admit::effect_started(world, e),
         Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
+        Event::JobInputsListed(e) => super::blobs::admit_listed(world, e),
         Event::StagePlanned(e) => jobs::admit::planned(world, e),
         Event::JobReduced(e) => jobs::admit::reduced(world, e),
-        Event::RetentionChanged(e) => jobs::retirement::admit_settings(e),
+        Event::RetentionChanged(e) => {
+            jobs::retirement::admit_settings(e).and_then(|()| deletion::check_period(e.period.flatten()))
+        }
 
         Event::LeasesRenewed(e) => {
             world.agents.require_session(e.agent, e.epoch)?;

@@ -36,9 +36,13 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
             world.tenants.apply(event, now.index);
         }
-        Event::BlobRecorded(e) => {
+        Event::BlobRecorded(e) => super::blobs::recorded(world, e),
+        Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
+        Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
+        Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
+        Event::ProjectDeleted(_) => {
             world.tenants.apply(event, now.index);
-            super::blobs::count_upload(world, e);
+            payments::apply(world, event, adapters);
         }
         Event::QuotaSet(e) => {
             world.tenants.apply(event, now.index);
@@ -81,6 +85,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::JobCancelRequested(e) => world.batch.cancel_requests.push_back((now.index, e.clone())),
         Event::EffectStarted(e) => world.jobs.start_effect(e, now.index),
         Event::EffectFailed(e) => jobs::apply::effect_failed(world, e),
+        Event::JobInputsListed(e) => super::blobs::listed(world, e),
         Event::StagePlanned(e) => jobs::apply::planned(world, e, adapters),
         Event::JobAdmitted(e) => jobs::apply::admitted(world, e),
         Event::JobReduced(e) => jobs::apply::reduced(world, e),
@@ -88,7 +93,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::JobFailed(e) => jobs::apply::failed(world, e),
         Event::JobCancelled(e) => jobs::apply::cancelled(world, e),
         Event::JobRetired(e) => jobs::retirement::retired(world, e.job),
-        Event::RetentionChanged(e) => world.jobs.set_retire_after(e.retire_after),
+        Event::RetentionChanged(e) => {
+            world.jobs.set_retire_after(e.retire_after);
+            world.tenants.apply(event, now.index);
+        }
 
         Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
         Event::LeasesRenewed(e) => world.scheduler.renew(e, &world.cluster, now.at),

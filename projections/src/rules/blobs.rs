@@ -1,9 +1,10 @@
-//! Blobs that belong to a job, and the limit on what each of its attempts may upload.
+//! Blobs that a job holds, and the limit on what each of its attempts may upload.
 
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
+use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
 
 impl World {
@@ -59,8 +60,21 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
     })
 }
 
-pub(super) fn count_upload(world: &mut World, e: &BlobRecorded) {
+pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
+    let job = world.jobs.open(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
+    ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
+    let missing = e.digests.iter().find(|digest| world.tenants.blobs().get(job.project(), digest).is_none());
+    missing.map_or(Ok(()), |digest| Err(Rejection::not_found(format!("blob {digest}"))))
+}
+
+pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
+    world.tenants.blobs_mut().hold_inputs(world.jobs[e.job].project(), e.job, &e.digests);
+}
+
+pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
+    let now = world.now();
+    world.tenants.blobs_mut().record(e, now);
     let Some((agent, lease)) = e.uploader else { return };
     let assigned = world.scheduler.leases().find(agent, lease).expect("admitted with this lease").assigned;
-    world.tenants.count_upload(lease.job, (assigned, lease.shard), e);
+    world.tenants.blobs_mut().count_upload(lease.job, (assigned, lease.shard), e);
 }

@@ -14,12 +14,14 @@ mod agents;
 mod apply;
 mod blobs;
 mod decide;
+mod deletion;
 mod jobs;
 mod payments;
 mod results;
 mod scheduling;
 mod verification;
 
+pub use deletion::{RETENTION_MS, undeletable};
 pub use jobs::admit::{
     OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
 };

@@ -26,7 +26,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
         Event::CreditReleased(CreditReleased { job, amount, .. })
-        | Event::CreditRefunded(CreditRefunded { job, amount }) => {
+        | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => {
             // The job has finished, or its later stages have just been discarded.
             let job = &world.jobs[*job];
             world.batch.because(job.ended.unwrap_or(job.updated));
@@ -188,7 +188,7 @@ pub(super) fn refund_discarded_stages(d: &mut Decider<'_>, job: JobId) {
     let budget = d.world.ledger.verification_budget(d.world.jobs[job].project());
     let amount = d.world.ledger.prepaid(job).unwrap_or_default().min(budget);
     if amount.0 > 0 {
-        d.emit(CreditRefunded { job, amount });
+        d.emit(CreditRefunded { job, project: d.world.jobs[job].project(), amount });
     }
     if d.world.ledger.balance(Account::JobEscrow(job)) > 0 {
         release_escrow(d, job);
@@ -201,7 +201,7 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
     let amount = Credits(d.world.ledger.balance(Account::JobEscrow(job)).unsigned_abs());
-    d.emit(CreditReleased { job, of: hold.transfer, amount });
+    d.emit(CreditReleased { job, project: d.world.jobs[job].project(), of: hold.transfer, amount });
 }
 
 /// Takes the holdback of agents that lost a verdict in this batch.

@@ -13,6 +13,11 @@ impl Tenants {
             Event::BlobRecorded(e) if e.job.is_some() => None,
             // A node creates an admin key for whoever can write to its data directory.
             Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
+            // It also deletes what has expired.
+            Event::BlobDeleted(_) | Event::JobDeleted(_) if fact.origin.is_none() => None,
+            Event::ProjectRetentionSet(_) if self.key_of(fact).is_some_and(|key| key.has(Scope::ClusterAdmin)) => {
+                Some(Scope::ClusterAdmin)
+            }
             event => event.scope(),
         };
         let by = fact.origin.unwrap_or_default();
@@ -37,6 +42,10 @@ impl Tenants {
         ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, at).is_some(), || {
             Rejection::IdempotencyFull
         })
+    }
+
+    fn key_of(&self, fact: &Fact) -> Option<&super::Key> {
+        self.key(fact.origin?.key?)
     }
 
     pub(crate) fn require(&self, id: ProjectId) -> Result<&Project, Rejection> {
@@ -67,6 +76,12 @@ impl Tenants {
             Event::QuotaSet(e) => {
                 let current = self.require(e.project)?.quota_set;
                 ensure(e.replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
+            }
+            Event::ProjectRetentionSet(e) => {
+                self.require_access(fact.origin.as_ref(), e.project)?;
+                // Retention deletes uploads as well as jobs.
+                let may_delete_blobs = |key: &super::Key| key.has(Scope::Blobs) || key.has(Scope::ClusterAdmin);
+                ensure(self.key_of(fact).is_some_and(may_delete_blobs), || Rejection::Forbidden { scope: Scope::Blobs })
             }
             Event::KeyCreated(e) if e.provider.is_some() => {
                 check_name("/label", &e.label)?;
@@ -104,16 +119,19 @@ impl Tenants {
         if let Some(known) = self.blobs.get(e.project, &e.digest) {
             return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }
+        // The blob has been deleted since the request found it, and its contents may be gone.
+        ensure(!e.is_reused, || Rejection::not_found(alloc::format!("blob {}", e.digest)))?;
         let (bytes_max, count_max) = (project.blob_bytes_max(), project.blob_count_max());
-        let fits = e.bytes <= bytes_max.saturating_sub(project.blob_bytes) && project.blob_count < count_max;
+        let used = self.blobs.usage(e.project);
+        let fits = e.bytes <= bytes_max.saturating_sub(used.bytes) && used.count < count_max;
         ensure(fits, || Rejection::QuotaExceeded {
             detail: alloc::format!(
                 "a blob of {} bytes would exceed the quota of project {}: {} of {bytes_max} bytes and {} of {count_max} \
                  blobs are in use",
                 e.bytes,
                 e.project,
-                project.blob_bytes,
-                project.blob_count,
+                used.bytes,
+                used.count,
             ),
         })
     }

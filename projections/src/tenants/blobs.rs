@@ -1,5 +1,12 @@
 //! The index of durable blobs. Their contents are not in the log.
+//!
+//! A project has a blob for as long as something *holds* it:
+//!
+//! * An upload holds it until it is deleted.
+//! * An open job holds its inputs and everything that it writes.
+//! * A job that succeeded holds its outputs until the job is deleted.
 
+use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::sync::Arc;
@@ -8,51 +15,129 @@ use forge_event::*;
 use serde::{Deserialize, Serialize};
 
 /// One project's record of a blob.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Blob {
     pub bytes: u64,
-    /// For an intermediate blob, the job with which it is removed.
-    pub job: Option<JobId>,
     /// The first `blob.recorded` event.
     pub recorded: EventIndex,
+    /// Whether an upload holds the blob.
+    pub is_uploaded: bool,
+    /// The number of finished jobs that hold the blob as an output.
+    pub output_count: u64,
+    /// When the blob was last stored, or a job that used it finished. An upload's retention period starts here.
+    pub used_at: Timestamp,
     /// The file name from the latest upload that had one, or from the first job that produced the blob as an output.
     pub name: Option<Arc<str>>,
     pub media_type: Option<Arc<str>>,
 }
 
+impl Blob {
+    /// Returns whether clients can see the blob. They cannot if only open jobs hold it.
+    pub fn is_visible(&self) -> bool {
+        self.is_uploaded || self.output_count > 0
+    }
+}
+
+/// The total size and the number of a project's blobs.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct BlobUsage {
+    pub bytes: u64,
+    pub count: u64,
+}
+
 /// Identifies an attempt within its job: the `shard.assigned` event, and the shard.
 pub(crate) type Attempt = (EventIndex, ShardIndex);
 
-/// Which project owns which blobs.
+/// Which project has which blobs, and what holds them.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Blobs {
     /// Keyed by digest first, so that a node can ask whether any project still needs a file.
     known: CowMap<(Digest, ProjectId), Blob>,
-    of_job: CowMap<(JobId, Digest), ()>,
+    /// Each project's blobs by [`Blob::recorded`].
+    of_project: CowMap<(ProjectId, EventIndex), Digest>,
+    usage: CowMap<ProjectId, BlobUsage>,
+    /// What each job holds, and whether it has declared it an output.
+    of_job: CowMap<((ProjectId, JobId), Digest), bool>,
+    /// The same holds, by blob.
+    holders: CowMap<((ProjectId, Digest), JobId), ()>,
+    /// The uploads that no job holds, by [`Blob::used_at`].
+    unused: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
+    /// Open jobs that do not hold all the files in their manifest yet.
+    unlisted: CowMap<(ProjectId, JobId), ()>,
     /// The sizes of the blobs that each attempt of an open job has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), u64>,
+    removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_job, uploads });
+impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unlisted, uploads; removed_count });
 
 impl Blobs {
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.known.get(&(*digest, project))
     }
 
-    /// Returns the size of a blob in bytes, if any project owns it.
+    /// Returns a blob if the project's clients can see it.
+    pub fn visible(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
+        self.get(project, digest).filter(|blob| blob.is_visible())
+    }
+
+    /// Returns the size of a blob in bytes, if any project has it.
     pub fn bytes_of(&self, digest: &Digest) -> Option<u64> {
         self.known.of(*digest).next().map(|(_, blob)| blob.bytes)
     }
 
-    /// Returns whether the project keeps the blob at least until `job` finishes.
-    pub fn is_kept(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
-        self.get(project, digest).is_some_and(|blob| blob.job.is_none_or(|owner| owner == job))
-    }
-
-    /// Returns digests and sizes in ascending order, starting at `from`. A blob appears once for each owner.
+    /// Returns digests and sizes in ascending order, starting at `from`. A blob appears once for each project.
     pub fn from(&self, from: Digest) -> impl Iterator<Item = (Digest, u64)> + '_ {
         self.known.range_from(&(from, ProjectId(0))).map(|((digest, _), blob)| (*digest, blob.bytes))
+    }
+
+    /// Returns the blobs that a project has recorded since event `first`, oldest first.
+    pub fn of_project_from(&self, project: ProjectId, first: EventIndex) -> impl Iterator<Item = Digest> {
+        let found = self.of_project.range_from(&(project, first));
+        found.map_while(move |((of, _), digest)| (*of == project).then_some(*digest))
+    }
+
+    /// Returns the blobs that a project recorded before event `end`, newest first.
+    pub fn of_project_before(&self, project: ProjectId, end: EventIndex) -> impl Iterator<Item = Digest> {
+        let found = self.of_project.before(&(project, end));
+        found.map_while(move |((of, _), digest)| (*of == project).then_some(*digest))
+    }
+
+    pub fn usage(&self, project: ProjectId) -> BlobUsage {
+        self.usage.get(&project).copied().unwrap_or_default()
+    }
+
+    /// Returns how many blobs have been removed so far. When it changes, there may be files to delete.
+    pub fn removed_count(&self) -> u64 {
+        self.removed_count
+    }
+
+    pub fn is_held_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
+        self.of_job.contains(&((project, job), *digest))
+    }
+
+    pub(crate) fn holds_any(&self, project: ProjectId, job: JobId) -> bool {
+        self.of_job.of((project, job)).next().is_some()
+    }
+
+    /// Returns whether a job has declared a blob one of its outputs.
+    pub(crate) fn is_output_of(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
+        self.of_job.get(&((project, job), *digest)) == Some(&true)
+    }
+
+    /// Returns the jobs that hold a blob, oldest first.
+    pub fn holders(&self, project: ProjectId, digest: &Digest) -> impl Iterator<Item = JobId> {
+        self.holders.of((project, *digest)).map(|(job, ())| *job)
+    }
+
+    /// Returns the uploads that no job holds with their [`Blob::used_at`], least recently used first.
+    pub fn unused(&self, project: ProjectId) -> impl Iterator<Item = (Timestamp, Digest)> {
+        self.unused.of(project).map(|(unused, ())| *unused)
+    }
+
+    /// Returns an open job that may need any blob of the project, because its manifest has not been read yet.
+    pub fn job_with_unread_manifest(&self, project: ProjectId) -> Option<JobId> {
+        self.unlisted.of(project).next().map(|(job, ())| *job)
     }
 
     /// Returns the digests and sizes of the blobs that an attempt has uploaded.
@@ -61,51 +146,108 @@ impl Blobs {
         from.map_while(move |((of, (by, digest)), bytes)| ((*of, *by) == (job, attempt)).then_some((*digest, *bytes)))
     }
 
-    pub(super) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) {
+    /// Counts a blob against the upload limit of the attempt that uploaded it.
+    pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) {
         self.uploads.insert((job, (attempt, e.digest)), e.bytes);
     }
 
-    /// Records a blob, and returns whether it is new to the project.
-    pub(super) fn record(&mut self, e: &BlobRecorded, index: EventIndex) -> bool {
-        let (name, media_type) = (e.name.as_deref().map(Arc::from), e.media_type.as_deref().map(Arc::from));
-        if let Some(known) = self.known.get_mut(&(e.digest, e.project)) {
-            // A job must not rename a client's file just because its output has the same contents.
-            if e.job.is_none() || known.name.is_none() {
-                known.name = name.or(known.name.take());
-                known.media_type = media_type.or(known.media_type.take());
-            }
-            // A blob with two users must outlive both.
-            if known.job != e.job {
-                self.keep(e.project, e.digest);
-            }
-            return false;
+    /// Records a blob, which its job or else the upload then holds.
+    pub(crate) fn record(&mut self, e: &BlobRecorded, now: Now) {
+        if self.get(e.project, &e.digest).is_none() {
+            self.known.insert((e.digest, e.project), Blob { bytes: e.bytes, recorded: now.index, ..Blob::default() });
+            self.of_project.insert((e.project, now.index), e.digest);
+            let usage = self.usage.get_or_default(e.project);
+            (usage.bytes, usage.count) = (usage.bytes + e.bytes, usage.count + 1);
         }
-        let blob = Blob { bytes: e.bytes, job: e.job, recorded: index, name, media_type };
-        self.known.insert((e.digest, e.project), blob);
         if let Some(job) = e.job {
-            self.of_job.insert((job, e.digest), ());
+            self.add_holder(e.project, e.digest, job, e.name.is_some());
         }
-        true
+        self.update(e.project, e.digest, |blob| {
+            blob.is_uploaded |= e.job.is_none();
+            blob.used_at = now.at;
+            // A job must not rename a client's file just because its output has the same contents.
+            if e.job.is_none() || blob.name.is_none() {
+                blob.name = e.name.as_deref().map(Arc::from).or(blob.name.take());
+                blob.media_type = e.media_type.as_deref().map(Arc::from).or(blob.media_type.take());
+            }
+        });
     }
 
-    /// Makes a job's named blobs permanent.
-    pub(super) fn keep_outputs(&mut self, job: JobId, project: ProjectId) {
-        let is_named = |digest: &Digest| self.get(project, digest).is_some_and(|blob| blob.name.is_some());
-        let outputs: Vec<Digest> = self.of_job.of(job).map(|(digest, ())| *digest).filter(is_named).collect();
-        outputs.into_iter().for_each(|digest| self.keep(project, digest));
-    }
-
-    /// Makes an intermediate blob permanent.
-    fn keep(&mut self, project: ProjectId, digest: Digest) {
-        if let Some(job) = self.known.get_mut(&(digest, project)).and_then(|blob| blob.job.take()) {
-            self.of_job.remove(&(job, digest));
+    /// Has an open job hold blobs that the project has.
+    pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
+        for digest in digests {
+            self.add_holder(project, *digest, job, false);
+            self.update(project, *digest, |_| ());
         }
     }
 
-    /// Removes a job's intermediate blobs, and returns their sizes.
-    pub(super) fn remove_of_job(&mut self, job: JobId, project: ProjectId) -> Vec<u64> {
+    pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
+        self.unlisted.set_member((project, job), is_unread);
+    }
+
+    /// Releases what a job holds when it finishes, except the outputs of one that `has_succeeded`.
+    pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, has_succeeded: bool, at: Timestamp) {
         self.uploads.take_of(job);
-        let digests = self.of_job.take_of(job).into_iter();
-        digests.filter_map(|(digest, ())| self.known.remove(&(digest, project))).map(|blob| blob.bytes).collect()
+        self.set_manifest_unread(project, job, false);
+        for (digest, is_output) in self.held_by(project, job) {
+            let is_kept = is_output && has_succeeded;
+            if !is_kept {
+                self.remove_holder(project, digest, job);
+            }
+            self.update(project, digest, |blob| {
+                blob.output_count += u64::from(is_kept);
+                blob.used_at = at;
+            });
+        }
+    }
+
+    /// Releases the outputs of a finished job.
+    pub(crate) fn delete_job(&mut self, project: ProjectId, job: JobId) {
+        for (digest, _) in self.held_by(project, job) {
+            self.remove_holder(project, digest, job);
+            self.update(project, digest, |blob| blob.output_count -= 1);
+        }
+    }
+
+    pub(crate) fn delete_upload(&mut self, project: ProjectId, digest: Digest) {
+        self.update(project, digest, |blob| blob.is_uploaded = false);
+    }
+
+    fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
+        self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
+    }
+
+    fn add_holder(&mut self, project: ProjectId, digest: Digest, job: JobId, is_output: bool) {
+        *self.of_job.get_or_default(((project, job), digest)) |= is_output;
+        self.holders.insert(((project, digest), job), ());
+    }
+
+    fn remove_holder(&mut self, project: ProjectId, digest: Digest, job: JobId) {
+        self.of_job.remove(&((project, job), digest));
+        self.holders.remove(&((project, digest), job));
+    }
+
+    /// Changes a blob, and removes it if nothing holds it any more. Call it after every change to its holders.
+    fn update(&mut self, project: ProjectId, digest: Digest, change: impl FnOnce(&mut Blob)) {
+        let is_held = self.holders(project, &digest).next().is_some();
+        let blob = self.known.get_mut(&(digest, project)).expect("a blob exists while it is held");
+        self.unused.remove(&(project, (blob.used_at, digest)));
+        change(blob);
+        let Blob { bytes, recorded, is_uploaded, used_at, .. } = *blob;
+        if is_held {
+            return;
+        }
+        if is_uploaded {
+            self.unused.insert((project, (used_at, digest)), ());
+            return;
+        }
+        self.known.remove(&(digest, project));
+        self.of_project.remove(&(project, recorded));
+        self.removed_count += 1;
+        let usage = self.usage.get_or_default(project);
+        (usage.bytes, usage.count) = (usage.bytes - bytes, usage.count - 1);
+        if usage.count == 0 {
+            self.usage.remove(&project);
+        }
     }
 }

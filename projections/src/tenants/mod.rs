@@ -5,10 +5,11 @@ mod blobs;
 mod project;
 mod provider_keys;
 
-pub use blobs::{Blob, Blobs};
+pub use blobs::{Blob, BlobUsage, Blobs};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project, UPLOADS_MAX};
 
+use crate::adapter::UploadLimit;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -83,6 +84,7 @@ pub struct Tenants {
     /// The same keys, with each project's in order of expiry.
     project_request_expiries: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
     blobs: Blobs,
+    cluster_retention: Option<DurationMs>,
 }
 
 impl_root!(Tenants {
@@ -93,24 +95,33 @@ impl_root!(Tenants {
     request_counts,
     request_expiries,
     project_request_expiries,
-    blobs
+    blobs;
+    cluster_retention
 });
 
 impl Index<ProjectId> for Tenants {
     type Output = Project;
 
+    /// Returns a project even if it has been deleted.
     fn index(&self, id: ProjectId) -> &Project {
-        self.project(id).expect("events refer only to existing projects")
+        self.projects.get(&id).expect("events refer only to existing projects")
     }
 }
 
 impl Tenants {
+    /// Returns a project unless it has been deleted.
     pub fn project(&self, id: ProjectId) -> Option<&Project> {
-        self.projects.get(&id)
+        self.projects.get(&id).filter(|project| project.deleted.is_none())
     }
 
+    /// Returns the projects that have not been deleted.
     pub fn projects(&self) -> impl DoubleEndedIterator<Item = (ProjectId, &Project)> {
-        self.projects.iter().map(|(id, project)| (*id, project))
+        self.projects.iter().filter(|(_, project)| project.deleted.is_none()).map(|(id, project)| (*id, project))
+    }
+
+    /// Returns the IDs of all projects, including deleted ones.
+    pub fn project_ids(&self) -> impl Iterator<Item = ProjectId> {
+        self.projects.keys().copied()
     }
 
     pub fn key(&self, id: KeyId) -> Option<&Key> {
@@ -121,8 +132,26 @@ impl Tenants {
         self.keys.iter().map(|(id, key)| (*id, key))
     }
 
+    /// Returns the retention period that the operator has set for all projects.
+    pub fn cluster_retention(&self) -> Option<DurationMs> {
+        self.cluster_retention
+    }
+
     pub fn blobs(&self) -> &Blobs {
         &self.blobs
+    }
+
+    pub(crate) fn blobs_mut(&mut self) -> &mut Blobs {
+        &mut self.blobs
+    }
+
+    /// Returns how much more a project may store.
+    pub fn blob_quota_left(&self, id: ProjectId) -> UploadLimit {
+        let used = self.blobs.usage(id);
+        self.project(id).map_or_else(UploadLimit::default, |project| UploadLimit {
+            bytes: project.blob_bytes_max().saturating_sub(used.bytes),
+            blobs: project.blob_count_max().saturating_sub(used.count),
+        })
     }
 
     /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide keys.
@@ -135,7 +164,7 @@ impl Tenants {
         self.requests.get(&(scope, idempotency)).filter(|prior| at < prior.expires_at)
     }
 
-    /// Applies an event about projects, keys or blobs.
+    /// Applies an event about projects or keys.
     pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
         match event {
             Event::ProjectCreated(e) => drop(self.projects.insert(ProjectId::from_event(index), Project::of(e, index))),
@@ -161,11 +190,13 @@ impl Tenants {
                 self.keys.get_mut(&e.key).expect("admitted with this key").revoked = Some(index);
                 self.permanent_admins.remove(&e.key);
             }
-            Event::BlobRecorded(e) => {
-                if self.blobs.record(e, index) {
-                    let project = self.project_mut(e.project);
-                    project.blob_bytes += e.bytes;
-                    project.blob_count += 1;
+            Event::ProjectRetentionSet(e) => self.project_mut(e.project).retention = e.period,
+            Event::RetentionChanged(e) => self.cluster_retention = e.period.unwrap_or(self.cluster_retention),
+            Event::ProjectDeleted(e) => {
+                self.project_mut(e.project).deleted = Some(index);
+                let keys = self.keys().filter(|(_, key)| key.project == Some(e.project) && key.revoked.is_none());
+                for id in keys.map(|(id, _)| id).collect::<Vec<_>>() {
+                    self.keys.get_mut(&id).expect("the key was just listed").revoked = Some(index);
                 }
             }
             other => unreachable!("{} is not an event about tenants", other.name()),
@@ -191,25 +222,6 @@ impl Tenants {
     /// Takes credits that event `reserved` reserved off the daily total again, if that was today.
     pub(crate) fn unspend(&mut self, id: ProjectId, amount: Credits, reserved: EventIndex) {
         self.project_mut(id).unspend(amount, reserved);
-    }
-
-    /// Counts a blob against the upload limit of the attempt that uploaded it.
-    pub(crate) fn count_upload(&mut self, job: JobId, attempt: blobs::Attempt, e: &BlobRecorded) {
-        self.blobs.count_upload(job, attempt, e);
-    }
-
-    /// Turns a job's output blobs into blobs of its project.
-    pub(crate) fn keep_outputs(&mut self, id: ProjectId, job: JobId) {
-        self.blobs.keep_outputs(job, id);
-    }
-
-    /// Removes a finished job's intermediate blobs.
-    pub(crate) fn remove_blobs_of(&mut self, id: ProjectId, job: JobId) {
-        for bytes in self.blobs.remove_of_job(job, id) {
-            let project = self.project_mut(id);
-            project.blob_bytes -= bytes;
-            project.blob_count -= 1;
-        }
     }
 
     /// Records the idempotency key of the request that produced the current event, if it had one.

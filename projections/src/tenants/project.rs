@@ -1,6 +1,5 @@
 //! A project: its quota, and its usage of the limits that apply per day and per minute.
 
-use crate::adapter::UploadLimit;
 use crate::cluster::Now;
 use alloc::string::String;
 use forge_event::*;
@@ -35,8 +34,10 @@ pub struct Project {
     pub weight: u16,
     /// The number of events that belong to the project.
     pub seq: u64,
-    pub blob_bytes: u64,
-    pub blob_count: u64,
+    /// The project's own retention period. See [`World::retention_of`](crate::World::retention_of).
+    pub retention: Option<DurationMs>,
+    /// The `project.deleted` event. The record stays, because the ledger and the log refer to it.
+    pub deleted: Option<EventIndex>,
     /// The day of the last reservation, counted from 1970 in UTC.
     day: u64,
     /// The first `credit.held` event of that day.
@@ -61,14 +62,6 @@ impl Project {
 
     pub fn blob_count_max(&self) -> u64 {
         self.quota.blob_count.unwrap_or(BLOB_COUNT_MAX)
-    }
-
-    /// Returns how much more the project may store.
-    pub fn blob_quota_left(&self) -> UploadLimit {
-        UploadLimit {
-            bytes: self.blob_bytes_max().saturating_sub(self.blob_bytes),
-            blobs: self.blob_count_max().saturating_sub(self.blob_count),
-        }
     }
 
     pub fn accumulator_bytes_max(&self) -> u64 {

@@ -101,6 +101,8 @@ pub(crate) struct BatchContext {
 
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
+    /// Jobs that have to retire without leaving a record, with their `job.deleted` events.
+    pub deleted: BTreeMap<JobId, EventIndex>,
     pub cancel_requests: VecDeque<(EventIndex, JobCancelRequested)>,
     pub pending_failures: Vec<PendingFailure>,
     /// What the batch changes in the projection of retired jobs. The rules never read it.

@@ -62,9 +62,17 @@ impl World {
             Event::CreditsIssued(e) => Some(e.project),
             Event::CreditsRevoked(e) => Some(e.project),
             Event::ProjectChanged(e) => Some(e.project),
+            Event::CreditHeld(CreditHeld { project, .. })
+            | Event::CreditVoided(CreditVoided { project, .. })
+            | Event::CreditReleased(CreditReleased { project, .. })
+            | Event::CreditRefunded(CreditRefunded { project, .. }) => Some(*project),
             Event::QuotaSet(e) => Some(e.project),
             Event::JobSubmitted(e) => Some(e.project),
             Event::BlobRecorded(e) => Some(e.project),
+            Event::BlobDeleted(e) => Some(e.project),
+            Event::JobDeleted(e) => Some(e.project),
+            Event::ProjectRetentionSet(e) => Some(e.project),
+            Event::ProjectDeleted(e) => Some(e.project),
             other => Some(self.jobs.get(job_of(index, other)?)?.project()),
         }
     }

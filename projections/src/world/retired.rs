@@ -23,8 +23,6 @@ pub enum RetiredChange {
     Add(Arc<RetiredJob>),
     /// Removes a job, if it is there.
     RemoveJob(JobId),
-    /// Removes all jobs of a project.
-    RemoveProject(ProjectId),
 }
 
 impl World {

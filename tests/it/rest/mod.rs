@@ -9,6 +9,7 @@ mod blobs;
 mod bodies;
 mod consistency;
 mod dashboard;
+mod deletion;
 mod failures;
 mod files;
 mod idempotency;

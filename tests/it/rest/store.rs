@@ -194,21 +194,12 @@ async fn unreferenced_blobs_are_garbage_collected(
     let blobs = keys.iter().find_map(|key| key.split_once("/blob/").map(|(root, _)| format!("{root}/blob")));
     let blobs = blobs.expect("the store contains blobs");
     let key_of = |digest: Digest| format!("{blobs}/{}/{}", &digest.hex()[..2], digest.hex());
-    // Simulate a node that crashed between storing and recording a blob. The orphan sorts first, so it is swept first.
-    let orphan = (0..=255).flat_map(|seed| (1..200).map(move |length| bytes(length, seed))).find(|blob| {
-        let key = key_of(Digest::of(blob));
-        keys.iter().all(|other| *other > key)
-    });
-    let orphan = orphan.expect("some candidate sorts first");
+    // Simulate a node that crashed between storing and recording a blob.
+    let orphan = bytes(100, 77);
+    let removal = store.delay_next_delete(Duration::from_secs(3));
     store.put(&key_of(Digest::of(&orphan)), &orphan).await;
-    let last = key_of(Digest([255; 32]));
-    store.put(&last, b"last").await;
-    store.backdate(&blobs, Duration::from_secs(2 * 3600)).await;
-    let recent = key_of(Digest([254; 32]));
-    store.put(&recent, b"young").await;
 
     // A new leader scans the whole bucket in its first sweep.
-    let removal = store.delay_next_delete(Duration::from_secs(3));
     for node in ["n1", second] {
         cluster.kill_node(node).await;
     }
@@ -219,10 +210,15 @@ async fn unreferenced_blobs_are_garbage_collected(
     let follower = cluster.running_nodes().into_iter().find(|node| *node != leader).expect("a second node");
     within("the first DELETE arrives", removal).await.expect("the proxy is running");
     try_put(&cluster.client_of(&follower), &orphan).await.is(201);
-    until("the sweep finishes", async || (!store.keys().await.contains(&last)).then_some(())).await;
+    let deleted = bytes(100, 78);
+    try_put(&cluster.client_of(&follower), &deleted).await.is(201);
+    cluster.client_of(&follower).delete(&path_of(&deleted)).await.is(204);
+    until("the deleted blob is gone", async || {
+        (!store.keys().await.contains(&key_of(Digest::of(&deleted)))).then_some(())
+    })
+    .await;
 
     let left = store.keys().await;
-    assert!(left.contains(&recent), "a recent blob was deleted: {left:?}");
     for blob in referenced.iter().chain([&orphan]) {
         assert!(left.contains(&key_of(Digest::of(blob))), "blob {} was deleted: {left:?}", Digest::of(blob));
         assert!(

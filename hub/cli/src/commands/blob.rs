@@ -1,10 +1,14 @@
 //! `forge blob …`
 
-use super::{CommandResult, Session};
+use super::{CommandResult, Session, confirm, deletion};
 use crate::blob_transfer::BlobStat;
+use crate::client::path;
 use crate::fail::{Failure, OTHER};
-use crate::output::{self, Column, field};
+use crate::ids;
+use crate::output::{self, Column, column, field, join, wide};
 use clap::Subcommand;
+use forge_api::blob::Blob as ListedBlob;
+use forge_api::readable::{self, counted};
 use forge_event::Digest;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -31,7 +35,45 @@ pub enum Verb {
         /// Blob digest, e.g. blake3:4b1d…
         digest: String,
     },
+    /// List the project's uploads and the outputs of its jobs, newest first
+    List {
+        /// Only blobs that this job holds
+        #[arg(long)]
+        job: Option<String>,
+        /// Only uploads that no job holds, which can be deleted
+        #[arg(long, conflicts_with = "job")]
+        unused: bool,
+        /// Maximum number of blobs to show
+        #[arg(long, default_value_t = 50)]
+        limit: usize,
+        /// Show all matching blobs
+        #[arg(long)]
+        all: bool,
+    },
+    /// Delete uploaded blobs; outputs are deleted with their job
+    #[command(after_help = "Examples:
+  forge blob delete blake3:4b1d…
+  forge blob list --unused --all -o id | xargs -r forge blob delete")]
+    Delete {
+        /// Blob digests
+        #[arg(required = true)]
+        digests: Vec<String>,
+    },
 }
+
+const LIST: &[Column<ListedBlob>] = &[
+    field!("DIGEST", digest),
+    column("SIZE", |blob| readable::bytes(blob.bytes)),
+    field!("NAME", name),
+    column("HELD BY", |blob| {
+        let upload = blob.uploaded.then_some("upload");
+        join(upload.into_iter().chain(blob.jobs.iter().map(String::as_str)), ", ", String::from)
+    }),
+    wide(field!("BYTES", bytes)),
+    wide(field!("MEDIA TYPE", media_type)),
+    wide(field!("LAST USED", last_used_at)),
+    field!("EXPIRES", expires_at),
+];
 
 #[derive(Serialize)]
 struct Blob {
@@ -65,6 +107,20 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 return Err(Failure::not_found(format!("blob {digest} not found in this project")));
             };
             output::object(format, &blob, COLUMNS);
+        }
+        Verb::List { mut job, unused, limit, all } => {
+            if let Some(job) = &mut job {
+                *job = ids::JOB.find(&session.client, job).await?;
+            }
+            let path = path("/v1/blobs", &[("job", job), ("unused", unused.then(|| "true".into()))]);
+            return session.print_list(&path, if all { usize::MAX } else { limit }, LIST).await;
+        }
+        Verb::Delete { digests } => {
+            let digests: Vec<Digest> = digests.iter().map(|digest| parse(digest)).collect::<Result<_, _>>()?;
+            confirm(session.global.yes, &format!("Delete {}", counted(digests.len() as u64, "blob")))?;
+            for digest in digests {
+                deletion::delete(session, "blobs", &digest.to_string()).await?;
+            }
         }
     }
     Ok(0)

@@ -63,11 +63,15 @@ pub enum Verb {
     /// Show or change what happens to finished jobs
     #[command(after_help = "Examples:
   forge cluster retention
+  forge cluster retention --period 365d
   forge cluster retention --retire-after 1m")]
     Retention {
         /// How long a finished job stays in memory before it moves to disk, where it remains readable
         #[arg(long, value_name = "DURATION")]
         retire_after: Option<String>,
+        /// Delete every project's finished jobs and unused uploads after this long, e.g. 365d, or `none`
+        #[arg(long, value_name = "DURATION")]
+        period: Option<String>,
     },
     /// Remove a lost node and create a join token for its replacement
     Replace {
@@ -109,12 +113,20 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 .print::<Leadership>(Request { wait: Duration::from_secs(5), ..request }, &[field!("leader", leader)])
                 .await
         }
-        Verb::Retention { retire_after } => {
-            let request = match retire_after {
-                None => Request::get("/v1/cluster/retention"),
-                retire_after => Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after }),
+        Verb::Retention { retire_after, period } => {
+            let period = period.map(|period| Some(period).filter(|period| period != "none"));
+            if let Some(Some(period)) = &period {
+                let question = format!("Delete the finished jobs and unused uploads of every project after {period}");
+                confirm(session.global.yes, &question)?;
+            }
+            let request = match (retire_after, period) {
+                (None, None) => Request::get("/v1/cluster/retention"),
+                (retire_after, period) => {
+                    Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after, period })
+                }
             };
-            session.print::<Retention>(request, &[field!("retire after", retire_after)]).await
+            let period = column("period", |settings: &Retention| super::deletion::or_none(&settings.period));
+            session.print::<Retention>(request, &[period, field!("retire after", retire_after)]).await
         }
         Verb::Replace { node } => {
             confirm(session.global.yes, &format!("Remove {node} and replace it"))?;

@@ -5,7 +5,8 @@ pub use super::submit::Submit;
 
 use super::job_filters::Filters;
 use super::{
-    CommandResult, Session, blob, change, confirm, explain, is_interactive, job_output, logs, plan, plot, trace,
+    CommandResult, Session, blob, change, confirm, deletion, explain, is_interactive, job_output, logs, plan, plot,
+    trace,
 };
 use crate::body::Body;
 use crate::client::{Request, path};
@@ -155,6 +156,19 @@ pub enum Verb {
         #[arg(long)]
         wait: bool,
     },
+    /// Delete finished jobs with their results and output files
+    #[command(after_help = "Examples:
+  forge job delete j1842
+  forge job delete last --inputs
+  forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
+    Delete {
+        /// Job IDs, name prefixes, or `last`
+        #[arg(required = true)]
+        ids: Vec<String>,
+        /// Also delete the files that their specs name, unless another job holds them
+        #[arg(long)]
+        inputs: bool,
+    },
     /// Show job counts by state and kind, and their total cost
     Summary(Filters),
 }
@@ -232,6 +246,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry { id, changes, wait } => change::retry(session, &id, &changes, wait).await,
+        Verb::Delete { ids, inputs } => deletion::jobs(session, &ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
 }

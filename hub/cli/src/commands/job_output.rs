@@ -166,7 +166,7 @@ fn parameters(view: &View) -> String {
 }
 
 fn inputs(view: &View) -> String {
-    let size = forge_api::readable::bytes;
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "deleted".into(), forge_api::readable::bytes);
     let lines =
         view.job.inputs.iter().map(|file| format!("{}: {} ({})", file.field, file.display_name(), size(file.bytes)));
     crate::results::file_list(lines)

@@ -6,6 +6,7 @@ pub mod blob;
 mod change;
 pub mod cluster;
 pub mod context;
+mod deletion;
 mod explain;
 mod export_file;
 mod input_files;

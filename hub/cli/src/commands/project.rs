@@ -56,6 +56,22 @@ pub enum Verb {
         #[command(flatten)]
         changes: QuotaChanges,
     },
+    /// Show or set how long a project keeps finished jobs and unused uploads
+    #[command(after_help = "Examples:
+  forge project retention ocean
+  forge project retention ocean 30d
+  forge project retention ocean none")]
+    Retention {
+        /// Project ID or name
+        id: String,
+        /// New period, e.g. 30d or 12h, or `none`; anything older is deleted at once
+        period: Option<String>,
+    },
+    /// Delete a project with its jobs, blobs, API keys and remaining credits
+    Delete {
+        /// Project ID or full name
+        id: String,
+    },
     /// Issue credits to a project
     #[command(after_help = "Examples:\n  forge project credits p7 1000 --reference invoice-12")]
     Credits {
@@ -204,6 +220,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let path = format!("/v1/projects/{}", ids::PROJECT.find(client, &id).await?);
             session.print(Request::patch(path, &ProjectChangeRequest { name, weight }), PROJECT).await
         }
+        Verb::Retention { id, period } => super::deletion::retention(session, &id, period).await,
+        Verb::Delete { id } => super::deletion::project(session, &id).await,
         Verb::Quota { id, changes } => {
             let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, &id).await?);
             if changes == QuotaChanges::default() {

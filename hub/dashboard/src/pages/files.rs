@@ -80,7 +80,11 @@ pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
 pub fn inputs(job: &Job) -> Markup {
     let add = |list: Properties, input: &InputFile| {
         let url = url(job, &input.digest, input.name.as_deref().unwrap_or_default());
-        list.add(&input.field, download_link(&url, &input.display_name(), input.bytes))
+        let deleted = || html! { (input.display_name()) " " span class="muted" { "deleted" } };
+        list.add(
+            &input.field,
+            input.bytes.map_or_else(deleted, |size| download_link(&url, &input.display_name(), size)),
+        )
     };
     let (first, rest) = job.inputs.split_at(job.inputs.len().min(OPEN_INPUTS_MAX));
     html! {

@@ -10,7 +10,9 @@ use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
+use axum::body::Body;
 use axum::extract::Path;
+use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
 use forge_api::event::CloudEvent;
@@ -133,6 +135,10 @@ fn actions(job: &Job) -> Markup {
             @if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
                 (button("retry", "primary"))
             }
+            (confirmation("Delete", "danger", &url("delete"), html! {
+                p { "This deletes the job, its result and its output files, and cannot be undone. Input files are kept." }
+                button class="danger" { "Delete job" }
+            }))
         } @else {
             (confirmation("Cancel", "danger", &url("cancel"), html! {
                 p {
@@ -276,6 +282,11 @@ fn download(job: &Job, result: &JobResult) -> Markup {
 pub async fn cancel(session: Session, Path(id): Path<String>, form: Form) -> PageResult {
     let request = ReasonRequest { reason: form.non_empty("reason") };
     session.post_and_redirect(&format!("/v1/jobs/{id}/cancel"), &request, &format!("/jobs/{id}")).await
+}
+
+pub async fn delete(session: Session, Path(id): Path<String>) -> PageResult {
+    session.api.send(Method::DELETE, &format!("/v1/jobs/{id}"), HeaderMap::new(), Body::empty()).await?;
+    Ok(Redirect::to("/jobs").into_response())
 }
 
 pub async fn pause(session: Session, Path(id): Path<String>) -> PageResult {

@@ -166,16 +166,14 @@ impl RetiredJobs {
         let concerns = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::RemoveJob(job) => *job == id,
-            RetiredChange::RemoveProject(_) => true,
         };
         // A change leaves the queue only after it is in the database, so this order misses none.
         let queued: Vec<_> =
             lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
         let stored = guarded(|| Reader::new(&*self.database()?)?.get(id))?;
-        Ok(queued.into_iter().fold(stored, |found, change| match change {
+        Ok(queued.into_iter().fold(stored, |_, change| match change {
             RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
             RetiredChange::RemoveJob(_) => None,
-            RetiredChange::RemoveProject(project) => found.filter(|record| record.job.project() != project),
         }))
     }
 

@@ -142,11 +142,12 @@ impl Reader {
         })
     }
 
-    /// Returns up to `limit` of a project's jobs that ended at or before `time`, in the order in which they ended.
-    pub fn ended_by(&self, project: ProjectId, time: Timestamp, limit: usize) -> io::Result<Vec<JobId>> {
+    /// Returns up to `limit` of a project's jobs that ended at or before `time` with their end times, oldest first.
+    pub fn ended_by(&self, project: ProjectId, time: Timestamp, limit: usize) -> io::Result<Vec<(Timestamp, JobId)>> {
         let table = self.transaction.open_table(BY_END).map_err(failure)?;
         let entries = table.range((project.0, 0, 0)..=(project.0, time.0, u64::MAX)).map_err(failure)?;
-        entries.take(limit).map(|entry| entry.map(|(key, _)| JobId(key.value().2)).map_err(failure)).collect()
+        let keys = entries.take(limit).map(|entry| entry.map(|(key, _)| key.value()).map_err(failure));
+        keys.map(|key| key.map(|(_, ended_at, id)| (Timestamp(ended_at), JobId(id)))).collect()
     }
 }
 

@@ -18,8 +18,6 @@ use std::io::{self, Read, Write};
 const VERSION: u8 = 1;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
-/// The number of jobs that are collected at a time when a project is removed.
-const REMOVED_JOBS_MAX: usize = 4096;
 
 /// A project, a kind, a state and a number.
 pub type ClassKey = (u64, &'static str, u8, u64);
@@ -119,7 +117,6 @@ pub fn write(
         match change {
             RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,
             RetiredChange::RemoveJob(job) => tables.remove(job.0)?,
-            RetiredChange::RemoveProject(project) => tables.remove_project(project.0)?,
         }
     }
     drop(tables);
@@ -205,21 +202,6 @@ impl<'t> Tables<'t> {
         let Some(record) = removed.transpose()? else { return Ok(()) };
         self.by_end.remove(end_key(&record)).map_err(failure)?;
         self.adjust_sums(&record, |(count, charged)| (count - 1, charged - record.job.charged))
-    }
-
-    fn remove_project(&mut self, project: u64) -> io::Result<()> {
-        loop {
-            let entries = self.by_end.range((project, 0, 0)..(project + 1, 0, 0)).map_err(failure)?;
-            let keys = entries.take(REMOVED_JOBS_MAX).map(|entry| entry.map(|(key, _)| key.value()));
-            let keys = keys.collect::<Result<Vec<_>, _>>().map_err(failure)?;
-            if keys.is_empty() {
-                return Ok(());
-            }
-            for key @ (_, _, id) in keys {
-                self.by_end.remove(key).map_err(failure)?;
-                self.remove(id)?;
-            }
-        }
     }
 
     /// Changes the three sums that a job is part of. A sum of no jobs is not stored.

@@ -59,8 +59,8 @@ fn removals_are_visible_at_once_and_leave_nothing_behind() {
     let jobs = RetiredJobs::default();
     queue(&jobs, [job(1, 7), job(2, 7), job(3, 8), job(4, 7)]);
     let by_end = jobs.scan(|reader| reader.ended_by(ProjectId(7), Timestamp(u64::from(u32::MAX) - 2), 9));
-    assert_eq!(by_end.expect("read"), [JobId(4), JobId(2)]);
-    queue(&jobs, [job(5, 7), RetiredChange::RemoveJob(JobId(2)), RetiredChange::RemoveProject(ProjectId(8))]);
+    assert_eq!(by_end.expect("read").into_iter().map(|(_, id)| id.0).collect::<Vec<_>>(), [4, 2]);
+    queue(&jobs, [job(5, 7), RetiredChange::RemoveJob(JobId(2)), RetiredChange::RemoveJob(JobId(3))]);
     let found: Vec<u64> = (1..=5).filter(|id| jobs.get(JobId(*id)).expect("read").is_some()).collect();
     assert_eq!((found, ids(&jobs, None)), (vec![1, 4, 5], vec![1, 4, 5]));
     assert_eq!(jobs.scan(|reader| reader.classes(Some(ProjectId(8)))).expect("read"), []);

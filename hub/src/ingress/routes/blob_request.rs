@@ -82,9 +82,12 @@ impl BlobRequest {
     /// Returns the blob if, according to this node's state, the caller's project has it.
     fn known_blob(&self, digest: &Digest) -> Option<Blob> {
         let job = self.lease().map(|(_, lease)| lease.job);
-        let known = self.hub.read(|w| w.tenants.blobs().get(self.project, digest).cloned());
-        // A job's intermediate blobs are visible only to its agents.
-        known.filter(|blob| blob.job.is_none() || blob.job == job)
+        self.hub.read(|world| {
+            let blobs = world.tenants.blobs();
+            // A job's intermediate blobs are visible only to its agents.
+            let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
+            blobs.get(self.project, digest).filter(|blob| is_own || blob.is_visible()).cloned()
+        })
     }
 
     /// Returns the blob, or `None` if the caller's project does not have it.

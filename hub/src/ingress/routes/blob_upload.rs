@@ -14,7 +14,8 @@ use bytes::Bytes;
 use forge_api::blob::StoredBlob;
 use forge_api::{Code, Problem, file};
 use forge_event::*;
-use forge_projections::tenants::{Blob, Project};
+use forge_projections::tenants::Project;
+use forge_projections::{CommandError, Rejection};
 use futures::{Stream, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Uploads a blob with a known digest.
 ///
 /// Use `Upload-Offset` to resume an interrupted upload. `Content-Disposition` and `Content-Type` set the file's name and
-/// media type. The body is not read if the project already has the blob.
+/// media type. The body is not read if the project already has the blob, but its retention period starts again.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header)),
     request_body(content = String, content_type = "application/octet-stream"),
@@ -42,8 +43,16 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
         && let Some(known) = request.blob(&digest).await?
         && !dir.is_lost(&digest)
     {
-        match request.blobs.check_readable(digest).await {
-            Ok(()) => return rename(&request, digest, &known).await,
+        let reused = async {
+            request.blobs.check_readable(digest).await?;
+            request.blobs.reuse(request.origin, record_of(&request, digest, known.bytes)).await
+        };
+        match reused.await {
+            Ok(_) => return Ok(stored(&request, StatusCode::OK, digest, known.bytes)),
+            // It has just been deleted.
+            Err(BlobError::Record(CommandError::Rejected(Rejection::NotFound(_)))) => {
+                request.hub.barrier().await.map(drop)?
+            }
             // The blob is recorded but its data is lost, so accept the upload again.
             Err(BlobError::Missing { .. }) => {}
             Err(error) => return Err(blob_error(error)),
@@ -69,16 +78,6 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     Upload::admit(request, None, 0)?.run(body).await
 }
 
-/// Updates the name and media type of a blob that the project already has, if the request has new ones.
-async fn rename(request: &BlobRequest, digest: Digest, known: &Blob) -> ApiResult {
-    let blob = record_of(request, digest, known.bytes);
-    let is_new = |new: &Option<String>, old: &Option<Arc<str>>| new.is_some() && new.as_deref() != old.as_deref();
-    if is_new(&blob.name, &known.name) || is_new(&blob.media_type, &known.media_type) {
-        request.blobs.commit(request.origin, blob).await.map_err(blob_error)?;
-    }
-    Ok(stored(request, StatusCode::OK, digest, known.bytes))
-}
-
 /// Returns the fact that records an upload. Only clients name files.
 fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded {
     let uploader = request.lease();
@@ -89,7 +88,7 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
     let name = value(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));
     let media_type = file::media_type(value(header::CONTENT_TYPE).as_deref(), name.as_deref());
     let job = uploader.map(|(_, lease)| lease.job);
-    BlobRecorded { project: request.project, digest, bytes, job, uploader, name, media_type }
+    BlobRecorded { project: request.project, digest, bytes, job, uploader, name, media_type, is_reused: false }
 }
 
 /// An upload that has passed the checks that need no body.
@@ -135,8 +134,8 @@ impl Upload {
     async fn store(mut self, body: Body, abandoned: CancellationToken) -> ApiResult {
         let (digest, bytes) = self.receive(body, abandoned).await?;
         let Upload { request, expected, .. } = &self;
-        let is_known = |blob: &Blob| expected.is_none() && blob.job.is_none();
-        let is_known = request.hub.read(|w| w.tenants.blobs().get(request.project, &digest).is_some_and(is_known));
+        let is_known =
+            expected.is_none() && request.hub.read(|w| w.tenants.blobs().visible(request.project, &digest).is_some());
         request.blobs.record(request.origin, record_of(request, digest, bytes)).await.map_err(blob_error)?;
         Ok(stored(request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
     }

@@ -1,13 +1,57 @@
-//! Blob lookups and signed URLs.
+//! Listing, looking up and deleting blobs, and signed URLs.
 
+use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::storage::blobs::{Grant, Holder, Operation};
 use axum::body::Body;
+use axum::extract::Path;
 use axum::http::{StatusCode, header};
-use forge_api::blob::{self, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
+use forge_api::blob::{self, Blob, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
+use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
-use forge_event::{Digest, EventIndex};
+use forge_event::{BlobDeleted, Digest, EventIndex, JobId};
+use serde_json::Value;
+
+/// Lists the project's uploads and the outputs of its jobs, newest first.
+#[utoipa::path(get, path = "/v1/blobs", operation_id = "listBlobs", tag = "blobs",
+    params(("job" = Option<String>, Query, description = "Only blobs that this job holds"),
+        ("unused" = Option<bool>, Query, description = "Only blobs that no job holds, or with `false` only the others"),
+        PageParams),
+    responses((status = 200, body = Page<Blob>)), security(("key" = ["blobs"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let project = request.project()?;
+    let paging = PageRequest::parse(&request, &["job", "unused"], true)?;
+    let job = request.parse_parameter("job", str::parse::<JobId>)?;
+    let unused = request.parse_parameter("unused", str::parse::<bool>)?;
+    // Search a fixed view so that a long scan does not block the log.
+    request.view().await?.fixed().respond(|world| {
+        let blobs = world.tenants.blobs();
+        let digests: Box<dyn Iterator<Item = Digest>> = match (paging.descending, paging.after) {
+            (true, after) => Box::new(blobs.of_project_before(project, EventIndex(after.unwrap_or(u64::MAX)))),
+            (false, after) => {
+                Box::new(blobs.of_project_from(project, EventIndex(after.unwrap_or(0).saturating_add(1))))
+            }
+        };
+        let found = digests
+            .filter(|digest| job.is_none_or(|job| blobs.is_held_by(project, digest, job)))
+            .filter(|digest| unused.is_none_or(|unused| unused == blobs.holders(project, digest).next().is_none()))
+            .filter_map(|digest| Some((blobs.get(project, &digest)?.recorded.0, Blob::of(project, &digest, world)?)));
+        Ok(paging.page_of(found, world.head.events))
+    })
+}
+
+/// Deletes an uploaded blob.
+///
+/// Fails with `invalid-transition` while an open job uses the blob, or if it is the output of a job.
+#[utoipa::path(delete, path = "/v1/blobs/{digest}", operation_id = "deleteBlob", tag = "blobs",
+    params(("digest" = String, Path)), responses((status = 204, description = "The blob was deleted")),
+    security(("key" = ["blobs"])))]
+pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
+    let fact = BlobDeleted { project: request.project()?, digest: digest_in(&digest)? };
+    let committed = request.commit(&Value::Null, fact).await?;
+    Ok(response::no_content(committed.index, committed.replayed))
+}
 
 /// Returns which of the given blobs the project does not have.
 #[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "findMissingBlobs", tag = "blobs", request_body = ExistsRequest,
@@ -18,7 +62,7 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     request
         .respond(|world| {
             let lacks = |digest: &&Digest| {
-                world.tenants.blobs().get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(&request, digest)
+                world.tenants.blobs().visible(project, digest).is_none() || is_lost(&request, digest)
             };
             Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
@@ -34,7 +78,7 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let fresh = request.wait_for_consistency().await?;
     let hub = request.hub();
     let (index, known) = hub.read(|w| {
-        let known = w.tenants.blobs().get(project, &digest).filter(|b| b.job.is_none()).map(|b| b.bytes);
+        let known = w.tenants.blobs().visible(project, &digest).map(|b| b.bytes);
         (w.head.events, known)
     });
     let (operation, bytes, range) = match (wanted, known) {

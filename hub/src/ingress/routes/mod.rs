@@ -17,6 +17,7 @@ mod events;
 mod explain;
 mod health;
 mod job_changes;
+mod job_deletion;
 mod job_list;
 mod jobs;
 mod keys;
@@ -24,6 +25,7 @@ mod ledger;
 mod log;
 mod payouts;
 mod plan;
+mod project_retention;
 mod projects;
 mod providers;
 mod pruning;
@@ -68,7 +70,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(jobs::submit, job_list::list))
         .routes(routes!(job_list::summary))
         .routes(routes!(activity::show))
-        .routes(routes!(jobs::show, job_changes::change))
+        .routes(routes!(jobs::show, job_changes::change, job_deletion::delete))
         .routes(routes!(job_changes::cancel))
         .routes(routes!(job_changes::pause))
         .routes(routes!(job_changes::resume))
@@ -84,7 +86,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(explain::shard))
         .routes(routes!(explain::agent))
         .routes(routes!(projects::create, projects::list))
-        .routes(routes!(projects::show, projects::change))
+        .routes(routes!(projects::show, projects::change, projects::delete))
+        .routes(routes!(project_retention::show, project_retention::set))
         .routes(routes!(projects::issue))
         .routes(routes!(projects::revoke))
         .routes(routes!(projects::quota, projects::set_quota))
@@ -109,8 +112,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(verification::show, verification::change))
         .routes(routes!(blobs::exists))
         .routes(routes!(blobs::sign))
-        .routes(routes!(blob_upload::create))
-        .routes(routes!(blob_upload::put, blob_download::get))
+        .routes(routes!(blob_upload::create, blobs::list))
+        .routes(routes!(blob_upload::put, blob_download::get, blobs::delete))
         .routes(routes!(blob_download::block_hashes))
         .routes(routes!(ledger::accounts))
         .routes(routes!(ledger::trial_balance))

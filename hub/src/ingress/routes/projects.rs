@@ -16,7 +16,7 @@ use forge_projections::World;
 use forge_projections::tenants::Project as ProjectRecord;
 
 /// Resolves a project's ID or name, returning 404 if the caller is not allowed to see the project.
-fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
+pub(super) fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
     request.hub().read(|world| request.access.project(world, id))
 }
 
@@ -77,6 +77,22 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let committed = request.commit(&body, requests::project_change(&body, number)?).await?;
     let project = request.hub().read(|world| project_body(world, number))?;
     Ok(request.respond_committed(StatusCode::OK, &committed, &project))
+}
+
+/// Deletes a project with its jobs, blobs and API keys.
+///
+/// Its available credits return to `equity:issued`. Fails with `invalid-transition` while it has open jobs, or a live
+/// key with `cluster:admin`.
+#[utoipa::path(delete, path = "/v1/projects/{id}", operation_id = "deleteProject", tag = "projects",
+    params(("id" = String, Path, description = "Project ID or name")), responses((status = 204, description = "The project was deleted")),
+    security(("key" = ["cluster:admin"])))]
+pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let project = visible_project(&request, &id)?;
+    request.require_scope(&[Scope::ClusterAdmin])?;
+    request.wait_for_consistency().await?;
+    let balance = request.hub().read(|world| world.ledger.available(project));
+    let committed = request.commit(&serde_json::Value::Null, ProjectDeleted { project, balance }).await?;
+    Ok(response::no_content(committed.index, committed.replayed))
 }
 
 /// Returns a project's quota and usage.

@@ -98,6 +98,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("key", _) => json!({"pattern": "^(self|k(0|[1-9][0-9]{0,18}))$"}),
         ("project", _) => json!({"minLength": 1}),
         ("provider", _) => id('v'),
+        ("job", _) => id('j'),
         ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
         ("state", "payouts") => list_of(PayoutState::ALL.map(PayoutState::name)),

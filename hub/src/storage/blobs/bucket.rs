@@ -33,8 +33,7 @@ const CONCURRENT_UPLOADS_MAX: usize = 8;
 /// Timeouts for a request without a body (shorter than the REST deadline) and for one part.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for a whole upload. S3 timestamps an object at the start of its upload, and unrecorded objects are deleted
-/// after an hour.
+/// Timeout for a whole upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A download is aborted after receiving no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -241,7 +240,7 @@ impl Bucket {
         Ok(within(REQUEST_TIMEOUT, signer.signed_url(axum::http::Method::GET, &key, ttl)).await?.to_string())
     }
 
-    /// Uploads a local blob. On success it is durable and safe from garbage collection for at least an hour.
+    /// Uploads a local blob. On success it is durable and safe from garbage collection for a short while.
     ///
     /// The blob is uploaded even if it already exists, because the existing copy may be about to be deleted.
     ///

@@ -1,13 +1,10 @@
-//! Periodic maintenance when blobs live in an object store: evicts from the local cache, uploads local-only blobs and
-//! collects garbage. The store itself handles replication and repair.
+//! Periodic maintenance when blobs live in an object store: evicts from the local cache and uploads local-only blobs.
+//! The store itself handles replication and repair.
 
 use super::BlobDir;
 use super::bucket::{Bucket, StoreError};
-use super::scrub::{Round, UNRECORDED_AGE_MIN};
 use crate::handle::Hub;
-use forge_event::{Digest, Timestamp};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use forge_event::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::info;
@@ -19,31 +16,12 @@ const IN_USE: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// [`StoreError`].
-pub(super) async fn round(
-    hub: &Hub,
-    dir: &Arc<BlobDir>,
-    bucket: &Bucket,
-    full: bool,
-    done: &mut Round,
-) -> Result<(), StoreError> {
+pub(super) async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, full: bool) -> Result<(), StoreError> {
     trim_cache(dir, bucket, hub.clock().now()).await?;
     if !full {
         return Ok(());
     }
-    upload_local_blobs(hub, dir, bucket).await?;
-    // Garbage collection only needs to run on one node.
-    if hub.is_leader() {
-        let hub = hub.clone();
-        done.removed +=
-            bucket.remove_unrecorded(UNRECORDED_AGE_MIN, &move |digest| is_recorded(hub.clone(), digest)).await?;
-    }
-    Ok(())
-}
-
-/// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
-fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
-    let known = move |hub: &Hub| hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
-    async move { known(&hub) || hub.barrier().await.is_err() || known(&hub) }.boxed()
+    upload_local_blobs(hub, dir, bucket).await
 }
 
 /// Evicts the oldest files until the cache is within its limit. Files missing from the store are kept.

@@ -4,18 +4,19 @@
 //! uploaded while it is being collected:
 //!
 //! * A blob is always uploaded before it is recorded, even if it already exists, which refreshes its timestamp.
-//! * Only old, unrecorded blobs are deleted. The collector first writes a *mark*, then rechecks the blob's timestamp
-//!   and the state.
-//! * After uploading, the uploader looks for a mark. If there is none, the collector has yet to recheck and will see
-//!   the fresh timestamp. If there is one, a deletion may be in progress. Deletions are time-limited, so the uploader
-//!   waits that long and uploads again. Marks outlive any upload.
+//! * The collector lists the unrecorded blobs, and gives their uploaders [`SWEEP_GRACE`](super::SWEEP_GRACE) to record
+//!   them. For each one it then writes a *mark*, and checks that the blob is still unrecorded and has the same timestamp.
+//! * After uploading, and again after recording, the uploader looks for a mark. If there is none, the collector has yet
+//!   to check, and will spare the blob. If there is one, a deletion may be in progress. Deletions are time-limited, so
+//!   the uploader waits that long and uploads again. Marks outlive any upload.
 //!
 //! Ages are computed from the store's own timestamps, so clock skew between nodes does not matter.
 
 use super::bucket::{Bucket, REQUEST_TIMEOUT, StoreError, within};
 use forge_event::Digest;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 use std::time::Duration;
@@ -29,7 +30,9 @@ const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(1);
 /// How long marks are kept. Longer than the gap between an upload's last byte and its check for a mark.
 const MARK_AGE_MIN: Duration = Duration::from_secs(900);
 /// Maximum number of blobs deleted per pass.
-const REMOVED_MAX: u64 = 10_000;
+const REMOVED_MAX: usize = 100_000;
+/// Maximum number of concurrent deletions.
+const CONCURRENT_DELETES_MAX: usize = 16;
 
 /// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 pub(super) type IsRecorded<'a> = dyn Fn(Digest) -> BoxFuture<'a, bool> + Send + Sync + 'a;
@@ -50,46 +53,68 @@ impl Bucket {
         Ok((!early.is_zero()).then_some(early + TIMESTAMP_RESOLUTION))
     }
 
-    /// Deletes unrecorded blobs older than `age_min` and returns how many were deleted.
+    /// Lists up to [`REMOVED_MAX`] blobs that are not `is_known`, and deletes old marks.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub(super) async fn remove_unrecorded(
+    pub(super) async fn list_unrecorded(
         &self,
-        age_min: Duration,
-        is_recorded: &IsRecorded<'_>,
-    ) -> Result<u64, StoreError> {
+        is_known: impl Fn(&Digest) -> bool,
+    ) -> Result<Vec<(Digest, ObjectMeta)>, StoreError> {
         let clock = self.root.clone().join("clock");
         within(REQUEST_TIMEOUT, self.store.put(&clock, "forge".into())).await?;
         let now = self.meta(&clock).await?.ok_or(StoreError::Missing)?;
         self.remove_old_marks(&now).await?;
         let mut listing = self.store.list(Some(&self.root.clone().join("blob")));
-        let mut removed = 0;
-        while let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await? {
+        let mut found = Vec::new();
+        while found.len() < REMOVED_MAX
+            && let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await?
+        {
             let digest = meta.location.filename().and_then(forge_event::digest::unhex::<32>).map(Digest);
-            let Some(digest) = digest.filter(|_| is_older(&meta, &now, age_min)) else { continue };
-            if !is_recorded(digest).await && self.remove(&digest, &now, age_min, is_recorded).await? {
-                removed += 1;
+            found.extend(digest.filter(|digest| !is_known(digest)).map(|digest| (digest, meta)));
+        }
+        Ok(found)
+    }
+
+    /// Deletes the listed blobs that have been neither recorded nor uploaded again, and returns their number.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub(super) async fn remove_unrecorded(
+        &self,
+        listed: Vec<(Digest, ObjectMeta)>,
+        is_recorded: &IsRecorded<'_>,
+    ) -> Result<u64, StoreError> {
+        let mut removing = FuturesUnordered::new();
+        let mut removed = 0;
+        for (digest, meta) in listed {
+            removing.push(self.remove(digest, meta, is_recorded));
+            if removing.len() == CONCURRENT_DELETES_MAX {
+                removed += u64::from(removing.try_next().await? == Some(true));
             }
-            if removed >= REMOVED_MAX {
-                break;
-            }
+        }
+        while let Some(was_removed) = removing.try_next().await? {
+            removed += u64::from(was_removed);
         }
         Ok(removed)
     }
 
     async fn remove(
         &self,
-        digest: &Digest,
-        now: &ObjectMeta,
-        age_min: Duration,
+        digest: Digest,
+        listed: ObjectMeta,
         is_recorded: &IsRecorded<'_>,
     ) -> Result<bool, StoreError> {
-        let (started, key) = (Instant::now(), self.key(digest));
+        // A needless mark would delay the next upload of the blob.
+        if is_recorded(digest).await {
+            return Ok(false);
+        }
+        let (started, key) = (Instant::now(), self.key(&digest));
         let work = async {
-            self.store.put(&self.mark(digest), "forge".into()).await?;
+            self.store.put(&self.mark(&digest), "forge".into()).await?;
             let Some(meta) = self.meta(&key).await? else { return Ok(false) };
-            if !is_older(&meta, now, age_min) || is_recorded(*digest).await {
+            // A listing may have finer timestamps than a HEAD request, which rounds down.
+            if meta.last_modified > listed.last_modified || is_recorded(digest).await {
                 return Ok(false);
             }
             // If the process was suspended past the time limit, it is no longer safe to delete.
@@ -126,17 +151,24 @@ mod tests {
         bucket.store.put(&bucket.key(digest), "x".into()).await.expect("upload");
     }
 
+    async fn collect(bucket: &Bucket, is_recorded: &IsRecorded<'_>) -> u64 {
+        let listed = bucket.list_unrecorded(|_| false).await.expect("store request");
+        bucket.remove_unrecorded(listed, is_recorded).await.expect("store request")
+    }
+
     #[tokio::test]
-    async fn only_old_unrecorded_blobs_are_deleted() {
+    async fn only_blobs_that_stay_unrecorded_and_unchanged_are_deleted() {
         let bucket = Bucket::in_memory();
-        let (kept, lost) = (Digest([1; 32]), Digest([2; 32]));
-        put(&bucket, &kept).await;
-        put(&bucket, &lost).await;
-        let is_recorded = |digest| -> BoxFuture<'_, bool> { Box::pin(async move { digest == kept }) };
-        let hour = Duration::from_secs(3600);
-        assert_eq!(bucket.remove_unrecorded(hour, &is_recorded).await.expect("store request"), 0);
-        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("store request"), 1);
+        let [kept, renewed, lost] = [1, 2, 3].map(|byte| Digest([byte; 32]));
+        for digest in [kept, renewed, lost] {
+            put(&bucket, &digest).await;
+        }
+        let listed = bucket.list_unrecorded(|digest| *digest == kept).await.expect("store request");
+        put(&bucket, &renewed).await;
+        let removed = bucket.remove_unrecorded(listed, &|_| Box::pin(async { false })).await;
+        assert_eq!(removed.expect("store request"), 1);
         assert!(bucket.has(&kept).await.expect("store request"));
+        assert!(bucket.has(&renewed).await.expect("store request"));
         assert!(!bucket.has(&lost).await.expect("store request"));
         assert_eq!(bucket.reupload_delay(&kept).await.expect("store request"), None);
     }
@@ -154,7 +186,7 @@ mod tests {
             let second = *calls == 2;
             Box::pin(async move { second })
         };
-        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("store request"), 0);
+        assert_eq!(collect(&bucket, &is_recorded).await, 0);
         assert!(bucket.has(&digest).await.expect("store request"));
     }
 
@@ -163,8 +195,7 @@ mod tests {
         let bucket = Bucket::in_memory();
         let digest = Digest([1; 32]);
         put(&bucket, &digest).await;
-        let removed = bucket.remove_unrecorded(Duration::ZERO, &|_| Box::pin(async { false })).await;
-        assert_eq!(removed.expect("store request"), 1);
+        assert_eq!(collect(&bucket, &|_| Box::pin(async { false })).await, 1);
         // A deleted blob is re-uploaded immediately. One that still exists may be about to be deleted, so wait first.
         assert_eq!(bucket.reupload_delay(&digest).await.expect("store request"), Some(Duration::ZERO));
         put(&bucket, &digest).await;

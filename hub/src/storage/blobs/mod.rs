@@ -1,8 +1,8 @@
 //! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
 //!
 //! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
-//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files and deletes
-//! unrecorded ones. Until a blob is recorded, `reservation.rs` holds its share of the quota.
+//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files, and `sweep.rs`
+//! deletes unrecorded ones. Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!
 //! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
@@ -16,13 +16,14 @@ mod garbage;
 mod peers;
 mod reservation;
 mod scrub;
+mod sweep;
 mod transfer;
 mod url;
 mod verify_files;
 mod view;
 
 pub use bucket::{Bucket, BucketConfig, StoreError};
-pub use dir::{BlobDir, UploadError};
+pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
 pub use scrub::run as scrub;
@@ -145,25 +146,38 @@ impl BlobStore {
     /// Replicates a local blob to the object store or a quorum of voters, then records it in the log.
     ///
     /// # Errors
-    /// [`BlobError`]. The local file is kept, so retrying is cheap.
+    /// [`BlobError`]. The local file is kept for [`SWEEP_GRACE`], so retrying is cheap.
     pub async fn record(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
-        match self.bucket() {
-            Some(bucket) => {
-                let (dir, digest) = (self.dir()?.clone(), blob.digest);
-                // Spawned so that the upload completes even if the caller is cancelled.
-                let putting = tokio::spawn(async move { bucket.put(&dir, digest).await });
-                putting.await.map_err(io::Error::other)??;
-            }
-            None => peers::replicate(self, blob.digest, blob.bytes).await?,
+        let (dir, digest) = (self.dir()?, blob.digest);
+        let _pin = dir.pin(digest);
+        dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
+        let Some(bucket) = self.bucket() else {
+            peers::replicate(self, digest, blob.bytes).await?;
+            return self.commit(by, blob).await;
+        };
+        let put = async || -> Result<(), BlobError> {
+            let (bucket, dir) = (bucket.clone(), dir.clone());
+            // Spawned so that the upload completes even if the caller is cancelled.
+            Ok(tokio::spawn(async move { bucket.put(&dir, digest).await }).await.map_err(io::Error::other)??)
+        };
+        put().await?;
+        let committed = self.commit(by, blob).await?;
+        // A deletion that began before the commit may have missed it. See `garbage.rs`.
+        if bucket.reupload_delay(&digest).await?.is_some() {
+            put().await?;
         }
-        self.commit(by, blob).await
+        Ok(committed)
     }
 
-    /// Records a blob without replicating it, in order to name one that the project already has.
+    /// Records a blob that the project already has, without replicating it.
     ///
     /// # Errors
-    /// [`BlobError::Record`].
-    pub async fn commit(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
+    /// [`BlobError::Record`], with [`Rejection::NotFound`](forge_projections::Rejection::NotFound) if it has been deleted.
+    pub async fn reuse(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
+        self.commit(by, BlobRecorded { is_reused: true, ..blob }).await
+    }
+
+    async fn commit(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
         let fact = Fact { origin: by, event: blob.into() };
         let committed = self.hub.command(Command::Fact(fact)).await.map_err(BlobError::Record)?;
         self.hub.wait_applied(committed.index, Duration::from_secs(5)).await;

@@ -1,15 +1,17 @@
 //! Transfers blobs between nodes, one blob per link.
 
-use super::{BlobDir, BlobError, BlobStore, UploadError, transfer};
+use super::{BlobDir, BlobError, BlobStore, SWEEP_GRACE, UploadError, transfer};
+use crate::handle::COMMAND_TIMEOUT;
 use bytes::Bytes;
 use forge_event::{Digest, NodeId};
 use forge_network::{Link, LinkKind};
-use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 const FRAME_BYTES: usize = 256 * 1024;
 /// Timeout for sending or receiving a frame.
@@ -17,6 +19,11 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a concurrent transfer of the same blob, and how often to poll it.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// While a quorum is incomplete, the voters that have the blob confirm it this often, so that they do not sweep it.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
+/// A confirmation counts for this long, which leaves time to record the blob.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(4);
+const _: () = assert!(CONFIRMATION_AGE_MAX.as_secs() + COMMAND_TIMEOUT.as_secs() < SWEEP_GRACE.as_secs());
 /// Owner name for these uploads in the blob directory.
 pub(super) const OWNER: &str = "peers";
 
@@ -106,6 +113,7 @@ pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
 }
 
 async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64) -> io::Result<()> {
+    let _pin = dir.pin(digest);
     wait_for_transfer(dir, &digest).await;
     if dir.bytes(&digest)?.is_some() {
         return send_message(link, &BlobResponse::Stored).await;
@@ -155,6 +163,24 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64) -> io::R
     }
 }
 
+/// Pushes a blob to a voter again and again while `outcomes` is open. Reports when it confirmed, or `None` on failure.
+async fn keep_pushing(
+    store: BlobStore,
+    voter: NodeId,
+    (digest, bytes): (Digest, u64),
+    outcomes: mpsc::Sender<(NodeId, Option<Instant>)>,
+) {
+    loop {
+        let pushed = push(store.clone(), voter, digest, bytes).await;
+        let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
+        let confirmed = pushed.ok().map(|()| Instant::now());
+        let is_wanted = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
+        if !is_wanted || timeout(CONFIRM_INTERVAL, outcomes.closed()).await.is_ok() {
+            return;
+        }
+    }
+}
+
 /// Pushes a local blob to the other voters and returns once a quorum has it. The remaining transfers continue in the
 /// background.
 pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> Result<(), BlobError> {
@@ -162,18 +188,19 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
     let needed = voters.len() / 2 + 1;
-    let mut have = usize::from(voters.contains(&node));
-    let mut pushes: FuturesUnordered<_> = voters
-        .into_iter()
-        .filter(|voter| *voter != node)
-        .map(|voter| tokio::spawn(push(store.clone(), voter, digest, bytes)))
-        .collect();
-    while have < needed {
-        match pushes.next().await {
-            Some(Ok(Ok(()))) => have += 1,
-            Some(Ok(Err(error))) => tracing::debug!(%digest, %error, "failed to replicate blob to peer"),
-            Some(Err(_)) => {}
-            None => return Err(BlobError::NoMajority),
+    let (own, mut possible) = (usize::from(voters.contains(&node)), voters.len());
+    let (sender, mut outcomes) = mpsc::channel(needed);
+    for voter in voters.into_iter().filter(|voter| *voter != node) {
+        tokio::spawn(keep_pushing(store.clone(), voter, (digest, bytes), sender.clone()));
+    }
+    drop(sender);
+    let mut confirmed: BTreeMap<NodeId, Option<Instant>> = BTreeMap::new();
+    while own + confirmed.values().flatten().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < needed {
+        let (voter, at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
+        confirmed.insert(voter, at);
+        possible -= usize::from(at.is_none());
+        if possible < needed {
+            return Err(BlobError::NoMajority);
         }
     }
     Ok(())

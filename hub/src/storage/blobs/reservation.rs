@@ -25,7 +25,7 @@ pub enum Writer {
 pub enum LimitError {
     #[error(
         "a blob of at least {bytes} bytes would exceed the blob quota of project {project}: {} bytes and {} blobs \
-         remain; an administrator can raise it with `forge project quota`",
+         remain; free some with `forge blob delete` or `forge job delete`, or ask an administrator to raise the quota",
         room.bytes, room.blobs
     )]
     Quota { project: ProjectId, bytes: u64, room: UploadLimit },
@@ -112,8 +112,7 @@ impl Reservation {
             let claimed = claims.claim(Account::Attempt(lease), self.write, UploadLimit::one_blob(bytes), room);
             claimed.map_err(|denied| error(denied, LimitError::Attempt { lease, bytes, room }))?;
         }
-        let room =
-            hub.read(|w| w.tenants.project(project).map(|project| project.blob_quota_left())).unwrap_or_default();
+        let room = hub.read(|w| w.tenants.blob_quota_left(project));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
             None => UploadLimit::one_blob(bytes),

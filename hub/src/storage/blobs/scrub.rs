@@ -1,13 +1,12 @@
-//! The blob scrubber: fetches missing blobs, repairs corrupt ones and deletes those that the log does not reference.
+//! The blob scrubber: fetches missing blobs and repairs corrupt ones.
 
 use super::verify_files::verify_files;
-use super::{BlobDir, BlobError, BlobStore, bucket_upkeep};
+use super::{BlobDir, BlobError, BlobStore, bucket_upkeep, sweep};
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
 use forge_event::Digest;
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +16,6 @@ use tracing::{debug, info, warn};
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of passes between full verifications, which makes them roughly hourly.
 const ROUNDS_PER_FULL_SCRUB: u64 = 360;
-/// Unrecorded files younger than this are kept, because they may be about to be recorded.
-pub(super) const UNRECORDED_AGE_MIN: Duration = Duration::from_secs(3600);
 /// Number of recorded blobs examined per read of the state.
 const PAGE_SIZE: usize = 1000;
 
@@ -27,11 +24,15 @@ const PAGE_SIZE: usize = 1000;
 pub struct Round {
     pub fetched: u64,
     pub damaged: u64,
-    pub removed: u64,
 }
 
-/// Scrubs the local blobs periodically until `stop` is cancelled.
+/// Scrubs and sweeps the blobs periodically until `stop` is cancelled.
 pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
+    // Side by side, because a verification can take hours.
+    futures::join!(scrub(store.clone(), kv, metrics, stop.clone()), stop.run_until_cancelled(sweep::run(&store)));
+}
+
+async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
     let Ok(dir) = store.dir().cloned() else { return };
     for number in 0u64.. {
         tokio::select! { biased;
@@ -47,7 +48,7 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
         };
         match pass.await {
             Ok(done) if done != Round::default() => {
-                info!(fetched = done.fetched, damaged = done.damaged, removed = done.removed, "blob scrub finished");
+                info!(fetched = done.fetched, damaged = done.damaged, "blob scrub finished");
             }
             Ok(_) => {}
             Err(error) => warn!(%error, "blob scrub failed"),
@@ -55,12 +56,12 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
     }
 }
 
-/// Deletes unrecorded blobs and restores missing ones. The object store is only scanned if `full` is set.
+/// Restores missing blobs. The object store is only scanned if `full` is set.
 async fn round(store: &BlobStore, dir: &Arc<BlobDir>, full: bool) -> Result<Round, BlobError> {
     let hub = &store.hub;
-    let mut done = Round { removed: remove_unrecorded(hub, dir).await?, ..Round::default() };
+    let mut done = Round::default();
     match store.bucket() {
-        Some(bucket) => bucket_upkeep::round(hub, dir, &bucket, full, &mut done).await?,
+        Some(bucket) => bucket_upkeep::round(hub, dir, &bucket, full).await?,
         None => done.fetched = fetch_missing(store, dir).await?,
     }
     Ok(done)
@@ -117,33 +118,4 @@ async fn remove_damaged(
     metrics.blobs_damaged.inc_by(stats.damaged);
     metrics.kv_blobs.set(i64::try_from(indexed).unwrap_or(i64::MAX));
     Ok(stats.damaged)
-}
-
-async fn remove_unrecorded(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<u64> {
-    let (listing, now) = (dir.clone(), hub.clock().now());
-    // Unreferenced quarantined files are deleted regardless of age.
-    let list = move || -> io::Result<Vec<(Digest, Duration)>> {
-        listing.remove_old_uploads(now)?;
-        let damaged = listing.damaged()?.into_iter().map(|digest| (digest, Duration::MAX));
-        listing.list(now).map(|intact| intact.into_iter().chain(damaged).collect())
-    };
-    let old: BTreeSet<Digest> = spawn_blocking(list)
-        .await
-        .map_err(io::Error::other)??
-        .into_iter()
-        .filter(|(_, age)| *age > UNRECORDED_AGE_MIN)
-        .map(|(digest, _)| digest)
-        .collect();
-    // This node may be lagging, so catch up before deleting anything.
-    if old.is_empty() || hub.barrier().await.is_err() {
-        return Ok(0);
-    }
-    let mut removed = 0;
-    for digest in old {
-        if hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_none()) {
-            dir.remove(&digest)?;
-            removed += 1;
-        }
-    }
-    Ok(removed)
 }

@@ -59,7 +59,7 @@ const LARGE_BYTES_MIN: u64 = 64 << 20;
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<'h> View<'h> {
-    /// `job` owns any blobs that the adapter writes. They are deleted when it finishes, unless its result references
+    /// `job` holds any blobs that the adapter writes. They are released when it finishes, unless its result references
     /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried.
     pub fn new(
         store: &'h BlobStore,
@@ -153,7 +153,7 @@ impl<'h> View<'h> {
         // until the blob is larger than all of them together.
         let mut hasher = blob.discard();
         hasher.update(&part);
-        let used_bytes = self.store.hub.read(|w| w.tenants[project].blob_bytes);
+        let used_bytes = self.store.hub.read(|w| w.tenants.blobs().usage(project).bytes);
         while hasher.offset() <= used_bytes {
             let Some(part) = parts.next() else {
                 let (digest, _) = hasher.finish_blob();
@@ -223,7 +223,7 @@ impl Blobs for View<'_> {
         };
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        if !self.store.hub.read(|w| w.tenants.blobs().is_kept(project, &digest, job)) {
+        if !self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, &digest, job)) {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };
             self.retry(async || self.store.record(None, blob.clone()).await).map_err(|e| unwritable(&e))?;
         }
@@ -233,8 +233,8 @@ impl Blobs for View<'_> {
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
         let missing = || Fault::new("blob-missing", format!("output `{name}` is not a blob of the job"));
         let (project, job) = (self.project, self.job.ok_or_else(missing)?);
-        let is_kept = self.store.hub.read(|w| w.tenants.blobs().is_kept(project, digest, job));
-        let bytes = self.recorded_bytes(digest).filter(|_| is_kept).ok_or_else(missing)?;
+        let is_held = self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, digest, job));
+        let bytes = self.recorded_bytes(digest).filter(|_| is_held).ok_or_else(missing)?;
         let name = forge_api::file::sanitize(name).ok_or_else(missing)?;
         let media_type = forge_api::file::media_type(None, Some(&name));
         let blob = BlobRecorded {
@@ -242,10 +242,10 @@ impl Blobs for View<'_> {
             digest: *digest,
             bytes,
             job: Some(job),
-            uploader: None,
             name: Some(name),
             media_type,
+            ..BlobRecorded::default()
         };
-        self.retry(async || self.store.commit(None, blob.clone()).await).map(drop).map_err(|e| unwritable(&e))
+        self.retry(async || self.store.reuse(None, blob.clone()).await).map(drop).map_err(|e| unwritable(&e))
     }
 }

@@ -173,7 +173,7 @@ pub fn events() -> Vec<Event> {
         JobFailed { job, code: "attempts-exhausted".into(), detail: "shard j1842.3".into() }.into(),
         JobCancelled { job, reason: None }.into(),
         JobRetired { job }.into(),
-        RetentionChanged { retire_after: Some(DurationMs(60_000)) }.into(),
+        RetentionChanged { retire_after: Some(DurationMs(60_000)), period: Some(None) }.into(),
         ShardAssigned {
             job,
             agent,
@@ -190,7 +190,7 @@ pub fn events() -> Vec<Event> {
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),
         ResultRejected { job, agent, attempt: 2, shards: runs(), code: ResultRejection::Closed }.into(),
-        CreditHeld { job, amount: Credits(12_500_000) }.into(),
+        CreditHeld { job, project: ProjectId(3), amount: Credits(12_500_000) }.into(),
         CreditAccrued {
             job,
             provider: ProviderId(12),
@@ -201,8 +201,8 @@ pub fn events() -> Vec<Event> {
             prices: 2,
         }
         .into(),
-        CreditVoided { job, of: TransferId(900), results: paid() }.into(),
-        CreditReleased { job, of: TransferId(890), amount: Credits(0) }.into(),
+        CreditVoided { job, project: ProjectId(3), of: TransferId(900), results: paid() }.into(),
+        CreditReleased { job, project: ProjectId(3), of: TransferId(890), amount: Credits(0) }.into(),
         StateRooted { upto: EventIndex(65_536), roots: (1..=7).map(digest).collect() }.into(),
         BlobRecorded {
             project: ProjectId(3),
@@ -212,8 +212,14 @@ pub fn events() -> Vec<Event> {
             uploader: Some((agent, LeaseId { job, shard: 7, attempt: 2 })),
             name: Some("eofs.npy".into()),
             media_type: None,
+            is_reused: true,
         }
         .into(),
+        BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),
+        JobDeleted { project: ProjectId(3), job, ended_at: Timestamp(1_795_428_843_221) }.into(),
+        JobInputsListed { job, digests: vec![digest(5), digest(6)] }.into(),
+        ProjectRetentionSet { project: ProjectId(3), period: Some(DurationMs(86_400_000)) }.into(),
+        ProjectDeleted { project: ProjectId(3), balance: Credits(2_500_000) }.into(),
         CheckpointReceived {
             job,
             agent,
@@ -299,7 +305,7 @@ pub fn events() -> Vec<Event> {
             settings: VerificationSetting::ALL.into_iter().zip([8, 15, 4, 10, 10, 50, 40]).collect(),
         }
         .into(),
-        CreditRefunded { job, amount: Credits(750_000) }.into(),
+        CreditRefunded { job, project: ProjectId(3), amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
     ];
     events.sort_by_key(|event| Event::TYPES.iter().position(|(name, _)| *name == event.name()));

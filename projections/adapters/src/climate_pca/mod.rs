@@ -114,6 +114,15 @@ impl Adapter for ClimatePca {
         convert::check_headers(&parse_checked(spec), blobs).map_err(|fault| vec![fault])
     }
 
+    fn manifest(&self, spec: &[u8]) -> Option<Digest> {
+        parse_checked::<Spec>(spec).manifest
+    }
+
+    fn listed_inputs(&self, manifest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
+        let listed = members::Members::of_manifest(manifest, blobs).map_err(members::job_fault)?;
+        Ok(listed.files.into_iter().map(|(digest, _)| digest).collect())
+    }
+
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         plan::plan(past, hints, blobs)
     }

@@ -108,12 +108,12 @@ fn check_verify(verify: Option<Verify>) -> Admitted {
     }
 }
 
-/// Checks that the project owns every blob that a submission refers to.
+/// Checks that the project has every blob that a submission refers to.
 ///
 /// # Errors
 /// One fault per missing blob, at the field that refers to it.
 pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
-    let missing = e.inputs.iter().filter(|digest| world.tenants.blobs().get(e.project, digest).is_none());
+    let missing = e.inputs.iter().filter(|digest| world.tenants.blobs().visible(e.project, digest).is_none());
     let fault = |digest: &Digest| FieldFault {
         pointer: format!(
             "/spec{}",
@@ -334,9 +334,8 @@ pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
         return check_inline(e.document.as_deref(), &e.digest, e.bytes);
     }
     let blobs = world.tenants.blobs();
-    let is_output =
-        blobs.get(job.project(), &e.digest).is_some_and(|blob| blob.bytes == e.bytes && blob.name.is_some());
-    ensure(is_output && blobs.is_kept(job.project(), &e.digest, e.job), || {
+    let has_size = blobs.get(job.project(), &e.digest).is_some_and(|blob| blob.bytes == e.bytes);
+    ensure(has_size && blobs.is_output_of(job.project(), &e.digest, e.job), || {
         Rejection::internal("a document that is not inline must be one of the job's outputs")
     })?;
     ensure(e.summary.as_ref().is_none_or(|summary| summary.len() <= INLINE_BYTES_MAX), || {

@@ -14,6 +14,9 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     let names = e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
     world.jobs.submit(e, names, by.copied().unwrap_or_default(), adapter, prices, world.now());
     world.tenants.count_submission(e.project, world.at);
+    let (id, blobs) = (JobId::from_event(world.batch.index), world.tenants.blobs_mut());
+    blobs.hold_inputs(e.project, id, &e.inputs);
+    blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {
@@ -59,6 +62,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     };
     world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
     world.jobs.add_stage(e.job, stage);
+    world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
     world.verification.recalls_mut().clear_shards(e.job);
     // The job may now be first in its project's queue for credits.
     funding::refresh(world, project);
@@ -104,7 +108,6 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     let unchecked: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
     world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
-    world.tenants.keep_outputs(world.jobs[e.job].project(), e.job);
     world.batch.reduced.push(e.job);
 }
 
@@ -151,7 +154,7 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     }
     world.aggregation.partial_shards_mut().remove_job(id);
     world.ledger.remove_job(id);
-    world.tenants.remove_blobs_of(project, id);
+    world.tenants.blobs_mut().finish_job(project, id, state == JobState::Succeeded, world.at);
     world.scheduler.remove_job(id);
     crate::rules::agents::job_finished(world, id);
     world.batch.chosen.retain(|chosen| chosen.result.lease.job != id);

@@ -74,7 +74,7 @@ pub fn admissions(d: &mut Decider<'_>) {
 
 fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     let is_new = d.world.jobs[job].hold.is_none();
-    d.emit(CreditHeld { job, amount });
+    d.emit(CreditHeld { job, project: d.world.jobs[job].project(), amount });
     if is_new {
         d.emit(JobAdmitted { job, reserved: amount });
     }

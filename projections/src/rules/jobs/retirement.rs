@@ -26,6 +26,10 @@ pub fn refresh(world: &mut World, id: JobId) {
 
 /// Retires the settled jobs that are due. Those that do not fit into this batch still are, so they wake the leader again.
 pub fn retire_due(d: &mut Decider<'_>) {
+    // Deleted jobs cannot wait.
+    while let Some(job) = d.world.batch.deleted.keys().next().copied() {
+        d.emit(JobRetired { job });
+    }
     for _ in 0..RETIRED_JOBS_MAX {
         match d.world.jobs.next_retirement() {
             Some((due, job)) if due <= d.world.at && !d.is_full() => d.emit(JobRetired { job }),
@@ -34,10 +38,13 @@ pub fn retire_due(d: &mut Decider<'_>) {
     }
 }
 
-/// Removes a settled job from the state, and hands its record to the projection of retired jobs.
+/// Removes a settled job from the state, and hands its record to the projection of retired jobs unless it was deleted.
 pub fn retired(world: &mut World, id: JobId) {
     let (job, checks) = (world.jobs.retire(id), world.verification.of_job(id));
     world.verification.remove_job(id);
+    if let Some(deleted) = world.batch.deleted.remove(&id) {
+        return world.batch.because(deleted);
+    }
     world.batch.because(job.ended);
     let record = RetiredJob { id, retired: world.batch.index, job, checks };
     world.batch.retired_changes.push(RetiredChange::Add(Arc::new(record)));

@@ -66,7 +66,12 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
             let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
             accruals.into_iter().for_each(|(shard, accrual)| by_accrual.entry(accrual).or_default().push(shard));
             for (of, shards) in by_accrual {
-                d.emit(CreditVoided { job, of, results: alloc::vec![PaidResults { agent, attempt, shards }] });
+                d.emit(CreditVoided {
+                    job,
+                    project: d.world.jobs[job].project(),
+                    of,
+                    results: alloc::vec![PaidResults { agent, attempt, shards }],
+                });
             }
         }
     }

@@ -18,6 +18,8 @@ pub static ADAPTERS: Fake = Fake { version: 1 };
 pub static VIDEOS: Fake = Fake { version: 2 };
 /// A version whose shards must not run twice at once.
 pub static SERIAL: Fake = Fake { version: 3 };
+/// A version whose input is a manifest.
+pub static LISTING: Fake = Fake { version: 4 };
 
 /// Returns a result that passes validation.
 pub fn good(byte: u8) -> Vec<u8> {
@@ -50,7 +52,7 @@ impl Adapters for Fake {
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        [&ADAPTERS, &VIDEOS, &SERIAL].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
+        [&ADAPTERS, &VIDEOS, &SERIAL, &LISTING].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -93,6 +95,12 @@ impl Adapter for Fake {
         let seconds = spec.get("seconds").map_or(String::new(), |seconds| format!(",\"seconds\":{seconds}"));
         let spec = format!("{{\"shards\":{shards}{more}{named}{resumable}{seconds}}}").into_bytes();
         Ok(CheckedSpec { spec, inputs: input.into_iter().collect() })
+    }
+
+    fn manifest(&self, spec: &[u8]) -> Option<Digest> {
+        let spec =
+            serde_json::from_slice::<serde_json::Value>(spec).ok().filter(|_| self.version == LISTING.version)?;
+        spec["input"].as_str()?.parse().ok()
     }
 
     fn plan(&self, past: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {

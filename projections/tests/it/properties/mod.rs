@@ -450,7 +450,7 @@ proptest! {
         retire_after in proptest::option::of(prop_oneof![Just(0), 0..20_000u64]),
     ) {
         let mut driver = Driver::new();
-        let settings = driver.hub.api_fact(RetentionChanged { retire_after: retire_after.map(DurationMs) });
+        let settings = driver.hub.api_fact(RetentionChanged { retire_after: retire_after.map(DurationMs), period: None });
         driver.hub.batch(vec![settings]).expect("the delay is in range");
         let mut restored: Option<(usize, World)> = None;
         for (n, actions) in batches.iter().enumerate() {

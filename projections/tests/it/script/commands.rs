@@ -70,6 +70,9 @@ impl Runner {
 
     /// Returns the facts for a command. `index` is the log index that the first fact will get.
     pub(super) fn facts(&mut self, command: &Command<'_>, index: EventIndex) -> Vec<Fact> {
+        if let Some(fact) = self.deletion_fact(command) {
+            return vec![fact];
+        }
         let fact = match command.words[..] {
             ["submit", job, ..] => {
                 self.jobs.insert(job.into(), JobId::from_event(index));
@@ -125,7 +128,7 @@ impl Runner {
             ["undrain", agent] => self.hub.api_fact(AgentUndrained { agent: self.agents[agent] }),
             ["configure", "retirement"] => {
                 let retire_after = command.text("after").map(|text| DurationMs(milliseconds(&text)));
-                self.hub.api_fact(RetentionChanged { retire_after })
+                self.hub.api_fact(RetentionChanged { retire_after, period: None })
             }
             ["configure", "verification"] => {
                 let named =
@@ -246,6 +249,14 @@ impl Runner {
             if let Some(value) = command.options.get(option) {
                 job.spec = format!("{{\"shards\":{shards},\"{option}\":{value}}}").into_bytes();
             }
+        }
+        if let Some(input) = command.text("input").or(command.text("manifest")).map(|name| Digest::of(name.as_bytes()))
+        {
+            (job.spec, job.inputs) =
+                (format!("{{\"shards\":{shards},\"input\":\"{input}\"}}").into_bytes(), vec![input]);
+        }
+        if command.text("manifest").is_some() {
+            job.adapter_version = fake::LISTING.version;
         }
         job.priority = command.number("priority", 5) as u8;
         job.allow_wait = command.has("wait");

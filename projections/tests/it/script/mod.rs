@@ -1,6 +1,7 @@
 //! Runs script commands against an in-memory hub.
 
 mod commands;
+mod deletion;
 mod transcript;
 
 use crate::harness::Hub;

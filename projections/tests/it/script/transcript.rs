@@ -35,7 +35,7 @@ impl Runner {
     }
 
     /// Returns the script's name for an id, or the id itself if it has none.
-    fn name_of(&self, id: &str) -> String {
+    pub(super) fn name_of(&self, id: &str) -> String {
         let jobs = self.jobs.iter().map(|(name, id)| (name, id.to_string()));
         let agents = self.agents.iter().map(|(name, id)| (name, id.to_string()));
         let providers = self.providers.iter().map(|(name, id)| (name, id.to_string()));
@@ -166,6 +166,7 @@ impl Runner {
                 let (charged, max) = (world.jobs.load(id).accumulator_bytes, project.accumulator_bytes_max());
                 format!("accumulators of {name} use {used} bytes; {charged} of {max} are reserved")
             }
+            ["blobs", "of", name] => self.blobs_of(self.projects[name]),
             ["size"] => {
                 let bytes = postcard::to_allocvec(world).expect("the state should serialize").len();
                 format!("the state takes less than {} KiB", (bytes / 1024 + 1).next_power_of_two())

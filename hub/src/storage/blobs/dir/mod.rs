@@ -3,6 +3,10 @@
 //!
 //! All methods block.
 
+mod pins;
+
+pub use pins::SWEEP_GRACE;
+
 use crate::clock::{Clock, changed_at};
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
@@ -31,6 +35,7 @@ pub struct BlobDir {
     open: Mutex<BTreeSet<String>>,
     /// Recorded blobs with no intact copy on any reachable node.
     lost: Mutex<BTreeSet<Digest>>,
+    pins: Mutex<pins::Pins>,
     simulated: Option<Clock>,
 }
 
@@ -55,7 +60,8 @@ impl BlobDir {
     /// Fails if the directory cannot be created.
     pub fn open(root: PathBuf) -> io::Result<BlobDir> {
         private_folder(&root)?;
-        let dir = BlobDir { root, open: Mutex::default(), lost: Mutex::default(), simulated: None };
+        let dir =
+            BlobDir { root, open: Mutex::default(), lost: Mutex::default(), pins: Mutex::default(), simulated: None };
         dir.upload_dir()?;
         Ok(dir)
     }
@@ -213,7 +219,7 @@ impl BlobDir {
 
     /// Makes a finished file durable at its final path.
     fn publish(&self, file: &GrowingFile, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
-        let to = self.path(digest);
+        let (_pin, to) = (self.pin(*digest), self.path(digest));
         let parent = to.parent().expect("blob paths have a parent");
         match &self.simulated {
             None => file.sync_all()?,

@@ -85,3 +85,24 @@ fn corruption_is_detected_and_repaired() {
     assert_eq!(dir.is_intact(&digest).expect("disk I/O"), None);
     let _ = fs::remove_dir_all(&dir.root);
 }
+
+#[test]
+fn sweep_spares_files_that_may_be_about_to_be_recorded() {
+    let dir = dir("sweep");
+    let store = |byte: u8| dir.store(&mut [Ok(vec![byte])].into_iter()).expect("store blob").0;
+    let sweep = |as_of| {
+        let all: Vec<Digest> = dir.traces().expect("disk I/O").into_iter().collect();
+        dir.remove_unpinned(&all, as_of).expect("disk I/O")
+    };
+    let (idle, pinned) = (store(1), store(2));
+    dir.save_block_hashes(&idle, &[[0; 32]]);
+    let pin = dir.pin(pinned);
+    let stored = tokio::time::Instant::now();
+    assert_eq!(sweep(stored), 0, "both were just stored");
+    assert_eq!(sweep(stored + SWEEP_GRACE), 1);
+    assert_eq!(dir.traces().expect("disk I/O"), BTreeSet::from([pinned]), "block hashes go with their blob");
+    drop(pin);
+    assert_eq!(sweep(stored + SWEEP_GRACE), 0, "the grace period starts when the pin is released");
+    assert_eq!(sweep(tokio::time::Instant::now() + SWEEP_GRACE), 1);
+    let _ = fs::remove_dir_all(&dir.root);
+}

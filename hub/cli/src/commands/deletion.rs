@@ -1,0 +1,114 @@
+//! `forge job delete`, `forge project delete` and `forge project retention`.
+
+use super::{CommandResult, Session, confirm};
+use crate::body::Body;
+use crate::client::Request;
+use crate::fail::{CONFLICT, Failure, NOT_FOUND};
+use crate::ids;
+use crate::output::{self, Column, column, field, join};
+use forge_api::job::Job;
+use forge_api::project::{Project, Quota};
+use forge_api::readable::{bytes, counted, credits};
+use forge_api::retention::{ProjectRetention, ProjectRetentionRequest};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+#[derive(Serialize)]
+struct Deleted<'a> {
+    deleted: &'a str,
+}
+
+/// Deletes the object `id` of a REST resource, and prints its ID.
+pub async fn delete(session: &Session, resource: &str, id: &str) -> Result<(), Failure> {
+    session.client.send(Request::delete(format!("/v1/{resource}/{id}"))).await?;
+    match session.global.output {
+        format if format.is_json() => output::json(&Deleted { deleted: id }),
+        format if format.is_table() => output::out(&format!("deleted {id}\n")),
+        _ => output::out(&format!("{id}\n")),
+    }
+    Ok(())
+}
+
+/// Deletes jobs and, `with_inputs`, those of their inputs that nothing else holds.
+pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> CommandResult {
+    let (client, format) = (&session.client, session.global.output);
+    let mut jobs: Vec<Body<Job>> = Vec::new();
+    for name in names {
+        let id = ids::JOB.find(client, name).await?;
+        if jobs.iter().all(|job| job.id != id) {
+            let job: Body<Job> = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+            // An operator can name any project's job, and its inputs are blobs of that project.
+            client.select_project(&job.project);
+            jobs.push(job);
+        }
+    }
+    let listed = join(&jobs, ", ", |job| match &job.name {
+        Some(name) => format!("{} \"{name}\"", job.id),
+        None => job.id.clone(),
+    });
+    let files = if with_inputs { "results, outputs and inputs" } else { "results and outputs" };
+    confirm(session.global.yes, &format!("Delete {listed}, including {files}"))?;
+    for job in &jobs {
+        delete(session, "jobs", &job.id).await?;
+    }
+    let inputs = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
+    let inputs: BTreeSet<&str> = inputs.map(|input| input.digest.as_str()).collect();
+    if !with_inputs && !inputs.is_empty() {
+        output::hint(format, "the input files were kept; `forge blob list --unused` shows those that no job holds");
+        return Ok(0);
+    }
+    for digest in inputs {
+        match delete(session, "blobs", digest).await {
+            Err(failure) if failure.exit == CONFLICT => output::hint(format, &format!("kept {digest}: a job holds it")),
+            // It was an output of one of the jobs.
+            Err(failure) if failure.exit == NOT_FOUND => {}
+            done => done?,
+        }
+    }
+    Ok(0)
+}
+
+pub async fn project(session: &Session, name: &str) -> CommandResult {
+    let client = &session.client;
+    let id = ids::PROJECT.find(client, name).await?;
+    let project: Body<Project> = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
+    // A prefix is too easy to mistype when there may be no prompt.
+    if name != id && name != project.name {
+        let detail = format!("no project is named `{name}`");
+        return Err(Failure::not_found(detail).with_fix(format!("did you mean `{}` ({id})?", project.name)));
+    }
+    let quota: Body<Quota> = client.json(Request::get(format!("/v1/projects/{id}/quota"))).await?;
+    let question = format!(
+        "Delete {id} \"{}\" with all its jobs and API keys, {} ({}) and {} credits",
+        project.name,
+        counted(quota.used.blob_count, "blob"),
+        bytes(quota.used.blob_bytes),
+        credits(&project.available),
+    );
+    confirm(session.global.yes, &question)?;
+    delete(session, "projects", &id).await?;
+    Ok(0)
+}
+
+pub fn or_none(period: &Option<String>) -> String {
+    period.clone().unwrap_or_else(|| "none".into())
+}
+
+const RETENTION: &[Column<ProjectRetention>] = &[
+    field!("project", project),
+    column("project period", |retention| or_none(&retention.period)),
+    column("cluster period", |retention| or_none(&retention.cluster_period)),
+    column("effective period", |retention| or_none(&retention.effective_period)),
+];
+
+/// Shows a project's retention period, or sets it to `period`, which may be `none`.
+pub async fn retention(session: &Session, name: &str, period: Option<String>) -> CommandResult {
+    let id = ids::PROJECT.find(&session.client, name).await?;
+    let path = format!("/v1/projects/{id}/retention");
+    let Some(period) = period else { return session.print(Request::get(path), RETENTION).await };
+    let period = Some(period).filter(|period| period != "none");
+    if let Some(period) = &period {
+        confirm(session.global.yes, &format!("Delete the finished jobs and unused uploads of {id} after {period}"))?;
+    }
+    session.print(Request::put(path, &ProjectRetentionRequest { period }), RETENTION).await
+}

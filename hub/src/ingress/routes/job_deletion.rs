@@ -1,0 +1,37 @@
+//! Deleting a finished job.
+
+use crate::ingress::long_poll::LongPoll;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::extract::Path;
+use forge_api::Problem;
+use forge_api::job::Job;
+use forge_event::{DurationMs, JobDeleted};
+use serde_json::Value;
+
+/// How long to wait for agents to sign the last results of a job that has only just ended.
+const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
+
+/// Deletes a finished job with its result and its output files.
+///
+/// An output stays if it was also uploaded, or while another job holds it. The job's inputs and its ledger entries are
+/// kept. Fails with `invalid-transition` while the job is open.
+#[utoipa::path(delete, path = "/v1/jobs/{id}", operation_id = "deleteJob", tag = "jobs", params(("id" = String, Path)),
+    responses((status = 204, description = "The job was deleted")), security(("key" = ["jobs:write"])))]
+pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
+    if let Some(index) = request.earlier_commit(&Value::Null)? {
+        return Ok(response::no_content(index, true));
+    }
+    let (etag, fact) = view.find(|world| {
+        let (job, known) = request.job(world, &id)?;
+        let ended_at =
+            known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
+        Ok((Job::etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
+    })?;
+    request.check_if_match(&etag)?;
+    let wait = LongPoll { timeout: SETTLE_TIMEOUT, since: None };
+    wait.until(&request, |world| world.jobs.get(fact.job).is_none() || world.jobs.is_settled(fact.job)).await;
+    let committed = request.commit(&Value::Null, fact).await?;
+    Ok(response::no_content(committed.index, committed.replayed))
+}

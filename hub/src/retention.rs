@@ -1,0 +1,87 @@
+//! On the leader, deletes the jobs and uploads whose retention period has passed, and all those of deleted projects.
+//!
+//! This is a task rather than a rule, because only the projection on disk knows when retired jobs ended. It merely
+//! proposes: the rules admit each deletion only if it is due.
+
+use crate::blocking::spawn_blocking;
+use crate::handle::Hub;
+use forge_event::*;
+use forge_projections::{Command, World};
+use futures::StreamExt;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, error};
+
+/// The shortest pause after a pass that deleted nothing.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Such a pause lasts at least this many times as long as the pass, which bounds the load with many projects.
+const PAUSE_FACTOR: u32 = 20;
+/// The pause after the projection could not be read.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+/// Maximum number of a project's retired jobs, and of its uploads, that one pass deletes, so that projects take turns.
+const EXPIRED_MAX: usize = 256;
+/// Maximum number of deletions that await their commit.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// Runs until it is dropped.
+pub async fn run(hub: Hub) {
+    loop {
+        let started = Instant::now();
+        match delete_expired(&hub).await {
+            Ok(0) => sleep(PAUSE_MIN.max(started.elapsed() * PAUSE_FACTOR)).await,
+            Ok(deleted) => {
+                debug!(deleted, "deleted expired jobs and blobs");
+                if deleted < EXPIRED_MAX {
+                    sleep(PAUSE_MIN).await;
+                }
+            }
+            Err(error) => {
+                error!(%error, "failed to look for expired jobs");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Makes one pass over the projects, and returns how many deletions were committed. The next pass retries the others.
+async fn delete_expired(hub: &Hub) -> io::Result<usize> {
+    if !hub.is_leader() {
+        return Ok(0);
+    }
+    let world = hub.read(World::clone);
+    let now = hub.clock().now().max(world.at);
+    let cutoff = |project| Some((project, Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?)));
+    let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
+    if cutoffs.is_empty() {
+        return Ok(0);
+    }
+    let reader = hub.clone();
+    let expired = spawn_blocking(move || expired(&reader, &world, &cutoffs)).await.map_err(io::Error::other)??;
+    let deletions = futures::stream::iter(expired).map(|event| hub.command_as_leader(Command::Fact(event.into())));
+    let outcomes: Vec<bool> = deletions.buffer_unordered(IN_FLIGHT_MAX).map(|outcome| outcome.is_ok()).collect().await;
+    Ok(outcomes.into_iter().filter(|was_deleted| *was_deleted).count())
+}
+
+/// Returns the deletions of the jobs that ended, and the uploads that were last used, by their project's cutoff.
+fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -> io::Result<Vec<Event>> {
+    let mut found: Vec<Event> = Vec::new();
+    for (ended_at, job) in world.jobs.settled() {
+        let project = world.jobs[job].project();
+        if cutoffs.get(&project).is_some_and(|cutoff| ended_at <= *cutoff) {
+            found.push(JobDeleted { project, job, ended_at }.into());
+        }
+    }
+    hub.retired().scan(|retired| {
+        for (&project, &cutoff) in cutoffs {
+            let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX)?.into_iter();
+            let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none());
+            found.extend(jobs.map(|(ended_at, job)| Event::from(JobDeleted { project, job, ended_at })));
+            let unused = world.tenants.blobs().unused(project).take_while(|(used_at, _)| *used_at <= cutoff);
+            found.extend(unused.take(EXPIRED_MAX).map(|(_, digest)| Event::from(BlobDeleted { project, digest })));
+        }
+        Ok(())
+    })?;
+    Ok(found)
+}

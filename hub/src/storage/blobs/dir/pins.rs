@@ -1,0 +1,96 @@
+//! Keeps the sweeper away from files that are about to be recorded.
+//!
+//! A file is pinned while this node stores it, replicates it or confirms it to a peer, and stays protected for
+//! [`SWEEP_GRACE`] afterwards. Pins are not saved, so every file counts as pinned until the directory is opened.
+
+use super::{BlobDir, if_exists};
+use forge_event::Digest;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long an unrecorded copy is kept. Whoever stored it must commit `blob.recorded` within this time.
+pub const SWEEP_GRACE: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub(super) struct Pins {
+    opened: Instant,
+    /// The number of pins on each file, and when the last one was released.
+    files: BTreeMap<Digest, (usize, Instant)>,
+}
+
+impl Default for Pins {
+    fn default() -> Pins {
+        Pins { opened: Instant::now(), files: BTreeMap::new() }
+    }
+}
+
+/// Protects a file from the sweeper until [`SWEEP_GRACE`] after it is dropped.
+pub struct Pin<'d> {
+    dir: &'d BlobDir,
+    digest: Digest,
+}
+
+impl Drop for Pin<'_> {
+    fn drop(&mut self) {
+        if let Some((count, released)) = self.dir.pins().files.get_mut(&self.digest) {
+            (*count, *released) = (*count - 1, Instant::now());
+        }
+    }
+}
+
+impl BlobDir {
+    fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Pins a file. Check that it exists only afterwards.
+    pub fn pin(&self, digest: Digest) -> Pin<'_> {
+        self.pins().files.entry(digest).or_insert((0, Instant::now())).0 += 1;
+        Pin { dir: self, digest }
+    }
+
+    /// Returns every blob that has left a trace: a file, block hashes, a quarantined copy, or the mark that it is lost.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn traces(&self) -> io::Result<BTreeSet<Digest>> {
+        let mut found = self.lost().clone();
+        found.extend(self.damaged()?);
+        for subdir in if_exists(fs::read_dir(&self.root))?.into_iter().flatten() {
+            let subdir = subdir?;
+            if subdir.file_name().len() != 2 {
+                continue;
+            }
+            for file in fs::read_dir(subdir.path())? {
+                let path = file?.path();
+                found.extend(path.file_stem().and_then(|stem| forge_event::digest::unhex(stem.to_str()?)).map(Digest));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Deletes those of the blobs that are not protected, and returns their number.
+    ///
+    /// `unrecorded` must be missing from a state that includes everything committed before `as_of`.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn remove_unpinned(&self, unrecorded: &[Digest], as_of: Instant) -> io::Result<u64> {
+        self.pins().files.retain(|_, (count, released)| *count > 0 || as_of < *released + SWEEP_GRACE);
+        let mut removed = 0;
+        for digest in unrecorded {
+            // Freeing a large file is slow. While it is open, that happens only after the lock has been released.
+            let _open = File::open(self.path(digest));
+            let pins = self.pins();
+            if as_of >= pins.opened + SWEEP_GRACE && !pins.files.contains_key(digest) {
+                self.remove(digest)?;
+                removed += 1;
+            }
+        }
+        Ok(removed)
+    }
+}

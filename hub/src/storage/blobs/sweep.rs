@@ -1,0 +1,110 @@
+//! Frees the space of blobs that the log no longer references, on this node's disk and in the object store.
+//!
+//! Both sweeps compare what is stored with the state instead of following events, so it does not matter whether a node
+//! was down during a deletion or learnt of it from a snapshot.
+
+use super::{BlobDir, BlobStore, Bucket, SWEEP_GRACE};
+use crate::blocking::spawn_blocking;
+use crate::handle::Hub;
+use forge_event::Digest;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+/// The shortest pause between two sweeps.
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+/// A pause lasts at least this many times as long as the listing before it, which bounds the load on a large store.
+const PAUSE_FACTOR: u32 = 10;
+/// How often the object store is listed although nothing was deleted, to find uploads that were never recorded.
+const BUCKET_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Sweeps until it is dropped.
+pub(super) async fn run(store: &BlobStore) {
+    let Ok(dir) = store.dir() else { return };
+    futures::join!(sweep_disk(&store.hub, dir), sweep_bucket(store));
+}
+
+fn is_known(hub: &Hub, digest: &Digest) -> bool {
+    hub.read(|world| world.tenants.blobs().bytes_of(digest).is_some())
+}
+
+async fn sweep_disk(hub: &Hub, dir: &Arc<BlobDir>) {
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        match remove_files(hub, dir).await {
+            Ok(listing) => pause = PAUSE_MIN.max(listing * PAUSE_FACTOR),
+            Err(error) => warn!(%error, "failed to delete unreferenced blobs"),
+        }
+    }
+}
+
+/// Deletes unrecorded files and abandoned uploads, and returns how long it took to list them.
+async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
+    let (started, listed, reader) = (Instant::now(), dir.clone(), hub.clone());
+    let list = move || -> io::Result<Vec<Digest>> {
+        listed.remove_old_uploads(reader.clock().now())?;
+        Ok(listed.traces()?.into_iter().filter(|digest| !is_known(&reader, digest)).collect())
+    };
+    let mut unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
+    let as_of = Instant::now();
+    // This node may be lagging, so catch up before deleting anything.
+    if unrecorded.is_empty() || hub.barrier().await.is_ok() {
+        let (dir, hub) = (dir.clone(), hub.clone());
+        let remove = move || {
+            unrecorded.retain(|digest| !is_known(&hub, digest));
+            dir.remove_unpinned(&unrecorded, as_of)
+        };
+        if let removed @ 1.. = spawn_blocking(remove).await.map_err(io::Error::other)?? {
+            debug!(removed, "deleted unreferenced blobs from disk");
+        }
+    }
+    Ok(as_of - started)
+}
+
+/// On the leader, lists the object store whenever a blob has been removed from the state.
+async fn sweep_bucket(store: &BlobStore) {
+    let hub = &store.hub;
+    // The state's count of removed blobs before the last sweep that left nothing to do, and when that was.
+    let mut swept: Option<(u64, Instant)> = None;
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let Some(bucket) = store.bucket() else { return };
+        let (count, started) = (hub.read(|world| world.tenants.blobs().removed_count()), Instant::now());
+        if !hub.is_leader() || swept.is_some_and(|(seen, at)| seen == count && started < at + BUCKET_INTERVAL) {
+            continue;
+        }
+        match remove_objects(hub, &bucket).await {
+            Ok((listing, was_clean)) => {
+                pause = PAUSE_MIN.max(listing * PAUSE_FACTOR);
+                swept = was_clean.then_some((count, started));
+            }
+            Err(error) => warn!(%error, "failed to delete unreferenced blobs from the object store"),
+        }
+    }
+}
+
+/// Deletes unrecorded objects. Returns how long it took to list them, and whether there were none.
+async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), super::StoreError> {
+    let started = Instant::now();
+    let unrecorded = bucket.list_unrecorded(|digest| is_known(hub, digest)).await?;
+    let listing = started.elapsed();
+    if unrecorded.is_empty() {
+        return Ok((listing, true));
+    }
+    sleep(SWEEP_GRACE).await;
+    let hub = hub.clone();
+    let removed = bucket.remove_unrecorded(unrecorded, &move |digest| is_recorded(hub.clone(), digest)).await?;
+    debug!(removed, "deleted unreferenced blobs from the object store");
+    Ok((listing, false))
+}
+
+/// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
+fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
+    async move { is_known(&hub, &digest) || hub.barrier().await.is_err() || is_known(&hub, &digest) }.boxed()
+}

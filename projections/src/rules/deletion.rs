@@ -1,0 +1,124 @@
+//! Deletion of blobs, jobs and projects, by request or because their retention period has passed.
+//!
+//! A deletion without an API key is an expiry, which the leader proposes. It is admitted only if it is due, so an audit
+//! can tell that nothing was deleted early.
+
+use crate::jobs::Job;
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::{RetiredChange, World};
+use alloc::format;
+use forge_event::*;
+
+/// The shortest and the longest retention period.
+pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
+
+impl World {
+    /// Returns how long a project's finished jobs and unused uploads are kept, or `None` for no limit.
+    ///
+    /// This is the shorter of its own period and the cluster's. A deleted project keeps nothing.
+    pub fn retention_of(&self, id: ProjectId) -> Option<DurationMs> {
+        let Some(project) = self.tenants.project(id) else { return Some(DurationMs(0)) };
+        project.retention.into_iter().chain(self.tenants.cluster_retention()).min()
+    }
+
+    fn has_expired(&self, project: ProjectId, since: Timestamp, at: Timestamp) -> bool {
+        self.retention_of(project).is_some_and(|period| since.after(period) <= at)
+    }
+}
+
+pub(super) fn check_period(period: Option<DurationMs>) -> Admitted {
+    ensure(period.is_none_or(|period| RETENTION_MS.contains(&period.0)), || {
+        Rejection::out_of_range("/period", "must be between 1s and 36500d")
+    })
+}
+
+/// Checks that the key may act on the project or, without a key, that what was last used at `since` has expired.
+fn check_requested_or_expired(
+    world: &World,
+    by: Option<&RequestOrigin>,
+    project: ProjectId,
+    since: Timestamp,
+    at: Timestamp,
+) -> Admitted {
+    if by.is_some_and(|by| by.key.is_some()) {
+        return world.tenants.require_access(by, project).map(drop);
+    }
+    ensure(world.has_expired(project, since, at), || {
+        Rejection::invalid_transition("delete it", "its retention period has not passed")
+    })
+}
+
+fn check_manifests_read(world: &World, project: ProjectId, action: &str) -> Admitted {
+    let Some(job) = world.tenants.blobs().job_with_unread_manifest(project) else { return Ok(()) };
+    let reason = format!("the manifest of job {job} may list any file; try again once that job has been planned");
+    Err(Rejection::invalid_transition(action, reason))
+}
+
+pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
+    let (blobs, action) = (world.tenants.blobs(), "delete the blob");
+    let blob = blobs.visible(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
+    check_requested_or_expired(world, by, e.project, blob.used_at, at)?;
+    let reason = match blobs.holders(e.project, &e.digest).next() {
+        None => return check_manifests_read(world, e.project, action),
+        Some(job) if world.jobs.open(job).is_some() => format!("job {job} is using it; wait for the job or cancel it"),
+        Some(job) => format!("it is an output of job {job}; delete that job first"),
+    };
+    Err(Rejection::invalid_transition(action, reason))
+}
+
+pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) -> Admitted {
+    world.tenants.require(e.project)?;
+    let reject = |reason| Err(Rejection::invalid_transition("delete the project", reason));
+    let mut keys = world.tenants.keys().filter(|(_, key)| key.project == Some(e.project) && key.is_live(at));
+    if let Some((id, _)) = keys.find(|(_, key)| key.has(Scope::ClusterAdmin)) {
+        return reject(format!("its API key {id} has the `cluster:admin` scope; revoke that key first"));
+    }
+    if let count @ 1.. = world.jobs.load(e.project).open_count {
+        return reject(format!("it has open jobs ({count}); wait for them or cancel them"));
+    }
+    // Voiding a payment would put credits back into the closed account.
+    if world.ledger.has_unsigned_payments(e.project) {
+        return reject("payments for its last jobs are still being settled; try again in a minute".into());
+    }
+    if world.ledger.available(e.project) != e.balance {
+        return reject("its balance has just changed; try again".into());
+    }
+    Ok(())
+}
+
+/// Returns why a job that has not settled cannot be deleted.
+pub fn undeletable(id: JobId, job: &Job) -> Rejection {
+    let reason = match job.ended {
+        None => format!("{id} is {}; wait for it or cancel it", job.reported_state().name()),
+        Some(_) => format!("the payments for {id} are still being settled; try again in a minute"),
+    };
+    Rejection::invalid_transition("delete the job", reason)
+}
+
+/// The project and end of a retired job cannot be checked here. The node that proposes the fact reads them from disk.
+pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDeleted, at: Timestamp) -> Admitted {
+    check_requested_or_expired(world, by, e.project, e.ended_at, at)?;
+    let missing = || Rejection::not_found(format!("job {}", e.job));
+    match world.jobs.get(e.job) {
+        None => ensure(world.jobs.may_be_retired(e.job), missing)?,
+        Some(job) => {
+            ensure(job.project() == e.project && !world.batch.deleted.contains_key(&e.job), missing)?;
+            ensure(world.jobs.is_settled(e.job), || undeletable(e.job, job))?;
+            ensure(job.ended_at == Some(e.ended_at), || Rejection::internal("the job ended at another time"))?;
+        }
+    }
+    match world.tenants.blobs().holds_any(e.project, e.job) {
+        true => check_manifests_read(world, e.project, "delete the job"),
+        false => Ok(()),
+    }
+}
+
+/// A job that is still in the state leaves it by retiring at the end of the batch, after any decisions that need it.
+pub(super) fn job_deleted(world: &mut World, e: &JobDeleted) {
+    world.tenants.blobs_mut().delete_job(e.project, e.job);
+    if world.jobs.get(e.job).is_some() {
+        world.batch.deleted.insert(e.job, world.batch.index);
+    } else {
+        world.batch.retired_changes.push(RetiredChange::RemoveJob(e.job));
+    }
+}

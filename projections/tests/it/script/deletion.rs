@@ -1,0 +1,57 @@
+//! The commands about blobs, deletion and retention. A blob's digest is that of its name.
+
+use super::{Command, Runner, milliseconds};
+use forge_event::*;
+
+impl Runner {
+    /// Returns the fact for such a command, or `None` for any other command.
+    pub(super) fn deletion_fact(&self, command: &Command<'_>) -> Option<Fact> {
+        let world = &self.hub.leader;
+        let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
+        let blob = |name: &str| {
+            let (digest, is_reused) = (Digest::of(name.as_bytes()), command.has("reused"));
+            BlobRecorded { project, digest, bytes: 10, is_reused, ..BlobRecorded::default() }
+        };
+        let event: Event = match command.words[..] {
+            ["upload", name, ..] => BlobRecorded { name: Some(name.into()), ..blob(name) }.into(),
+            [job, verb @ ("writes" | "outputs"), name] => {
+                let (job, output) = (self.jobs[job], (verb == "outputs").then(|| name.into()));
+                let project = world.jobs[job].project();
+                return Some(BlobRecorded { project, job: Some(job), name: output, ..blob(name) }.into());
+            }
+            [job, "lists", name] => {
+                return Some(JobInputsListed { job: self.jobs[job], digests: vec![blob(name).digest] }.into());
+            }
+            ["delete" | "expire", "blob", name] => BlobDeleted { project, digest: blob(name).digest }.into(),
+            ["delete" | "expire", "job", name] => {
+                let job = self.jobs[name];
+                let ended_at = world.jobs.get(job).and_then(|job| job.ended_at).unwrap_or_default();
+                JobDeleted { project, job, ended_at }.into()
+            }
+            ["delete", "project", name] => {
+                let project = self.projects.get(name).copied().unwrap_or(project);
+                ProjectDeleted { project, balance: world.ledger.available(project) }.into()
+            }
+            ["retain", period] => {
+                ProjectRetentionSet { project, period: (period != "none").then(|| DurationMs(milliseconds(period))) }
+                    .into()
+            }
+            _ => return None,
+        };
+        Some(if command.has("expire") { event.into() } else { self.hub.api_fact(event) })
+    }
+
+    /// Describes a project's blobs and what holds them.
+    pub(super) fn blobs_of(&self, project: ProjectId) -> String {
+        let blobs = self.hub.follower.tenants.blobs();
+        let lines = blobs.of_project_from(project, EventIndex(0)).map(|digest| {
+            let blob = blobs.get(project, &digest).expect("a listed blob should exist");
+            let jobs = blobs.holders(project, &digest).map(|job| self.name_of(&job.to_string()));
+            let holders: Vec<String> = blob.is_uploaded.then(|| "an upload".into()).into_iter().chain(jobs).collect();
+            let (name, hidden) = (blob.name.as_deref(), if blob.is_visible() { "" } else { " (hidden)" });
+            format!("{}{hidden} is held by {}\n", name.unwrap_or("an unnamed blob"), holders.join(", "))
+        });
+        let usage = blobs.usage(project);
+        format!("{}quota used: {} bytes in {}", lines.collect::<String>(), usage.bytes, usage.count)
+    }
+}
