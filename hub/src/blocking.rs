@@ -8,6 +8,7 @@
 
 use std::cell::{Cell, OnceCell};
 use std::future::poll_fn;
+use std::io;
 use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -50,7 +51,19 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     if IS_LOCKSTEP.get() { tokio::spawn(run_in_lockstep(work)) } else { tokio::task::spawn_blocking(work) }
 }
 
-/// Waits for a future from within work that [`spawn_blocking`] started.
+/// Like [`spawn_blocking`], but on a new thread, whose priority the work may change.
+///
+/// # Errors
+/// If the thread cannot be created.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    if IS_LOCKSTEP.get() {
+        tokio::spawn(run_in_lockstep(work));
+        return Ok(());
+    }
+    std::thread::Builder::new().name(name.into()).spawn(work).map(drop)
+}
+
+/// Waits for a future from within work that this module started.
 pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
     TASK.with(|task| {
         let Some(task) = task.get() else { return runtime.block_on(future) };

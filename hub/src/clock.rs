@@ -27,12 +27,6 @@ pub struct Clock {
     fill: Arc<Fill>,
 }
 
-impl std::fmt::Debug for Clock {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Clock").finish_non_exhaustive()
-    }
-}
-
 impl Clock {
     /// Reads the system time once and advances it with the monotonic clock, so it never jumps.
     pub fn system() -> Clock {

@@ -4,6 +4,7 @@
 //! checkpoint in memory. Nothing is cached until the first query. Replays leave checkpoints behind to speed up later
 //! queries, and those share whatever memory did not change between them.
 
+use crate::blocking::{block_on, spawn_thread};
 use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
@@ -224,12 +225,12 @@ impl PastStates {
             let permit = past.replays.clone().acquire_owned().await.map_err(|_| PastError::Busy)?;
             // A dedicated thread keeps the replay from blocking anything else.
             let (runtime, (done, result)) = (tokio::runtime::Handle::current(), oneshot::channel());
-            let replay = std::thread::Builder::new().name("past".into()).spawn(move || {
+            let replay = spawn_thread("past", move || {
                 let _permits = (turn, permit);
                 // Elsewhere this would renice the whole process.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::setpriority_process(None, NICE);
-                let _ = done.send(runtime.block_on(replay(&past, moment, &stop)));
+                let _ = done.send(block_on(&runtime, replay(&past, moment, &stop)));
             });
             replay.map_err(|_| PastError::Busy)?;
             result.await.unwrap_or(Err(PastError::Failed))

@@ -7,7 +7,7 @@ mod pins;
 
 pub use pins::SWEEP_GRACE;
 
-use crate::clock::{Clock, changed_at};
+use crate::clock::changed_at;
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
 use forge_protocol::blocks::{BlockHash, BlockHasher};
@@ -16,7 +16,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Abandoned uploads are deleted after this long.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -36,7 +36,7 @@ pub struct BlobDir {
     /// Recorded blobs with no intact copy on any reachable node.
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
-    simulated: Option<Clock>,
+    is_synced: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -61,14 +61,14 @@ impl BlobDir {
     pub fn open(root: PathBuf) -> io::Result<BlobDir> {
         private_folder(&root)?;
         let dir =
-            BlobDir { root, open: Mutex::default(), lost: Mutex::default(), pins: Mutex::default(), simulated: None };
+            BlobDir { root, open: Mutex::default(), lost: Mutex::default(), pins: Mutex::default(), is_synced: true };
         dir.upload_dir()?;
         Ok(dir)
     }
 
-    /// Makes the directory that of a simulated node: files are dated by its clock, and are not synced.
-    pub fn simulated(self, clock: Clock) -> BlobDir {
-        BlobDir { simulated: Some(clock), ..self }
+    /// Stops syncing new files, for simulations.
+    pub fn unsynced(self) -> BlobDir {
+        BlobDir { is_synced: false, ..self }
     }
 
     /// Returns the directory for partial uploads, recreating it if it has been deleted.
@@ -221,13 +221,12 @@ impl BlobDir {
     fn publish(&self, file: &GrowingFile, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
         let (_pin, to) = (self.pin(*digest), self.path(digest));
         let parent = to.parent().expect("blob paths have a parent");
-        match &self.simulated {
-            None => file.sync_all()?,
-            Some(clock) => File::open(from)?.set_modified(UNIX_EPOCH + Duration::from_millis(clock.now().0))?,
+        if self.is_synced {
+            file.sync_all()?;
         }
         fs::create_dir_all(parent)?;
         fs::rename(from, &to)?;
-        if self.simulated.is_none() {
+        if self.is_synced {
             sync_folder(parent)?;
             sync_folder(&self.root)?;
         }
