@@ -1,6 +1,7 @@
 //! Invariants that must hold after any sequence of actions.
 
 mod checkpoints;
+mod deletion;
 mod ledger;
 mod payments;
 mod prices;
@@ -67,6 +68,7 @@ enum Action {
         bad: bool,
     },
     Cancel(u8),
+    Delete(u8),
     Change {
         job: u8,
         what: u8,
@@ -118,6 +120,7 @@ fn actions() -> impl Strategy<Value = Action> {
         2 => (n(), 1..4u8).prop_map(|(agent, count_max)| Action::Fail { agent, count_max }),
         4 => (n(), 0..20u8, any::<bool>()).prop_map(|(agent, cells, bad)| Action::Checkpoint { agent, cells, bad }),
         1 => n().prop_map(Action::Cancel),
+        3 => n().prop_map(Action::Delete),
         3 => (n(), n(), n()).prop_map(|(job, what, value)| Action::Change { job, what, value }),
         2 => (n(), n()).prop_map(|(project, credits)| Action::Issue { project, credits }),
         1 => Just(Action::NodeLost),
@@ -277,6 +280,7 @@ impl Driver {
                 let job = pick(&self.jobs, job);
                 job.map(|job| self.hub.api_fact(JobCancelRequested { job, reason: None })).into_iter().collect()
             }
+            Action::Delete(job) => pick(&self.jobs, job).map(|job| deletion::of(&self.hub, job)).unwrap_or_default(),
             Action::Change { job, what, value } => {
                 let number = u64::from(value);
                 let change = match what % 8 {
@@ -483,6 +487,7 @@ proptest! {
             traces.retain(|part| *part != "result chains");
             prop_assert!(traces.is_empty(), "{} is still in {:?}", retired, traces);
         }
+        deletion::check_every_job_is_in_one_place(&driver.hub);
         let archive = driver.hub.archive();
         let report = verify(&archive, &ADAPTERS, Options { recheck: true, ..Options::default() });
         prop_assert_eq!(&report.fault, &None);
