@@ -1,7 +1,10 @@
 //! A node's blob directory. It is a real one, because the blob store works on files. Nothing in it is lost in a crash.
 
+use forge_event::{Digest, digest};
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 const WRITABLE: &str = "the temporary directory is writable";
@@ -33,4 +36,31 @@ impl BlobFolder {
         fs::rename(before, self.path()).expect(WRITABLE);
         self.path()
     }
+
+    /// Returns the blobs that have a file.
+    pub fn digests(&self) -> BTreeSet<Digest> {
+        let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
+        let files = list(self.path()).filter(|dir| dir.file_name().len() == 2).flat_map(|dir| list(dir.path()));
+        files.filter_map(|file| digest::unhex(file.file_name().to_str()?).map(Digest)).collect()
+    }
+
+    pub fn copy(&self) -> BlobFolder {
+        let copy = BlobFolder::default();
+        copy_files(&self.path(), &copy.path()).expect(WRITABLE);
+        copy
+    }
+}
+
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let to = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_files(&entry.path(), &to)?;
+        } else {
+            fs::copy(entry.path(), &to)?;
+        }
+    }
+    Ok(())
 }

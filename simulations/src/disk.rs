@@ -1,8 +1,55 @@
 //! A simulated disk for redb, with 512-byte sectors that become durable only on sync.
 
-use crate::storage::{Powered, SECTOR};
+use crate::rng::SimRng;
+use crate::storage::Powered;
+use crate::trace::Trace;
 use redb::StorageBackend;
+use std::collections::BTreeMap;
 use std::io;
+
+const SECTOR: usize = 512;
+
+/// The contents of a disk.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sectors {
+    /// Data that survives a power cut.
+    synced: Vec<u8>,
+    synced_length: usize,
+    /// Sectors written since the last sync.
+    pending: BTreeMap<usize, Box<[u8; SECTOR]>>,
+    length: usize,
+}
+
+impl Sectors {
+    /// Keeps, loses or tears each unsynced sector.
+    pub fn cut_power(&mut self, rng: &mut SimRng, trace: &Trace) {
+        let grown = rng.chance(500);
+        let length = if self.length > self.synced_length && !grown { self.synced_length } else { self.length };
+        for (sector, bytes) in std::mem::take(&mut self.pending) {
+            let at = sector * SECTOR;
+            if at >= length {
+                continue;
+            }
+            let kept = match rng.below(8) {
+                0..=2 => SECTOR,
+                3..=5 => 0,
+                _ => rng.between(1, SECTOR as u64 - 1) as usize,
+            };
+            if kept == 0 {
+                trace.count_fault("sector lost");
+            } else if kept < SECTOR {
+                trace.count_fault("sector torn");
+            }
+            if self.synced.len() < at + SECTOR {
+                self.synced.resize(at + SECTOR, 0);
+            }
+            self.synced[at..at + kept].copy_from_slice(&bytes[..kept]);
+        }
+        self.synced.resize(length, 0);
+        self.length = length;
+        self.synced_length = length;
+    }
+}
 
 /// A handle to the disk, valid until the node loses power.
 #[derive(Debug)]
@@ -10,11 +57,11 @@ pub struct VirtualDisk(pub Powered);
 
 impl StorageBackend for VirtualDisk {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.read()?.length as u64)
+        Ok(self.0.read()?.disk.length as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let inner = self.0.read()?;
+        let inner = &self.0.read()?.disk;
         let start = offset as usize;
         if start + out.len() > inner.length {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -32,7 +79,7 @@ impl StorageBackend for VirtualDisk {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        let mut inner = self.0.write()?;
+        let inner = &mut self.0.write()?.disk;
         let length = length as usize;
         if length < inner.length {
             // redb only shrinks a file after a sync, so treat this as immediately durable.
@@ -45,8 +92,7 @@ impl StorageBackend for VirtualDisk {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut inner = self.0.write()?;
-        let inner = &mut *inner;
+        let inner = &mut self.0.write()?.disk;
         for (sector, bytes) in std::mem::take(&mut inner.pending) {
             let at = sector * SECTOR;
             if inner.synced.len() < at + SECTOR {
@@ -60,8 +106,7 @@ impl StorageBackend for VirtualDisk {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut inner = self.0.write()?;
-        let inner = &mut *inner;
+        let inner = &mut self.0.write()?.disk;
         let (mut at, mut rest) = (offset as usize, data);
         while !rest.is_empty() {
             let (sector, within) = (at / SECTOR, at % SECTOR);

@@ -5,6 +5,7 @@ use crate::network::{Endpoint, LinkConditions, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::{Fault, NODES, Plan, Target};
+use crate::setup;
 use crate::trace::{Kind, Trace};
 use forge_event::codec::encode_batch;
 use forge_event::*;
@@ -133,6 +134,8 @@ impl FaultInjector {
             }
             Fault::Transfer => self.transfer().await,
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
+            Fault::Rollback { target, age_ms, is_purged } => self.roll_back(self.node(target), age_ms, is_purged).await,
+            Fault::Prune => self.prune().await,
             Fault::StaleBatch => self.append_stale_batch().await,
             Fault::AgentOffline { agent, for_ms } => {
                 self.trace.count_fault("agent offline");
@@ -186,11 +189,29 @@ impl FaultInjector {
         }
     }
 
-    async fn snapshot(&self, node: u64) {
+    pub(crate) async fn snapshot(&self, node: u64) {
         let Some(log) = self.cluster.log(node) else { return };
         if log.snapshot().await.is_ok() {
             self.trace.count_fault("snapshot taken");
         }
+    }
+
+    /// Prunes the archive, as soon as it has a segment and the cluster has a leader.
+    async fn prune(&self) {
+        while self.try_prune().await.is_none() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    async fn try_prune(&self) -> Option<EventIndex> {
+        let log = self.cluster.log(self.cluster.leader()?)?;
+        let (pruned, archived) =
+            self.oracle.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
+        let segment = log.segments(pruned).into_iter().rfind(|segment| segment.last() <= archived)?;
+        let (first, last, Head { digest, batches, .. }) = (EventIndex(pruned.0 + 1), segment.last(), segment.head);
+        let (batch, _) = codec::decode_batch(&self.oracle.frames()[batches as usize - 1]).ok()?;
+        let pruning = LogPruned { first, last, at: batch.at, head: digest };
+        setup::admin(&self.cluster, &format!("prune {last}"), pruning.into()).await.ok()
     }
 
     /// Appends a batch at the correct position but with the wrong state digest, as a deposed leader might.
@@ -216,6 +237,15 @@ impl FaultInjector {
         }
     }
 
+    /// Compares the nodes' files with the blobs in the state, and returns how many belong to none of them.
+    pub fn check_blob_files(&self, is_swept: bool) -> usize {
+        let recorded =
+            self.oracle.read(|world| world.tenants.blobs().from(Digest::default()).map(|(digest, _)| digest).collect());
+        let files: Vec<_> = (1..=NODES).map(|node| self.cluster.blob_files(node)).collect();
+        self.oracle.observe(&Observation::BlobFiles { recorded: &recorded, files: &files, is_swept });
+        files.iter().map(|files| files.difference(&recorded).count()).sum()
+    }
+
     /// Compares what each node has purged with what it and a majority have archived.
     pub fn check_archives(&self) {
         let voters: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
@@ -224,7 +254,8 @@ impl FaultInjector {
         for node in 1..=NODES {
             let Some(log) = self.cluster.log(node) else { continue };
             let Some(purged) = log.status().purged.map(|entry| self.oracle.batch_upto(entry)) else { continue };
-            let own = log.segments(EventIndex(0)).last().map_or(0, |s| s.raft_index);
+            // The state at the pruned point stands in for the segments before it.
+            let own = log.segments(EventIndex(0)).last().map_or(self.oracle.entry_of(log.pruned()), |s| s.raft_index);
             self.oracle.observe(&Observation::Purged { node, purged, own, majority });
             self.trace.count_fault("purged log seen");
         }

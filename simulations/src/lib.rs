@@ -17,7 +17,9 @@ pub mod clock;
 pub mod disk;
 mod faults;
 pub mod files;
+mod holds;
 pub mod invariants;
+mod lifecycles;
 pub mod long_shards;
 mod matrices;
 pub mod network;
@@ -26,6 +28,7 @@ mod oracle;
 mod payments;
 pub mod plan;
 mod report;
+mod rollback;
 mod setup;
 mod storage;
 pub mod trace;
@@ -49,8 +52,29 @@ pub struct Options {
     pub long_shards: Option<long_shards::LongShards>,
 }
 
+/// The workloads besides plain jobs. A large enough set of seeds must include each of them.
+pub const WORKLOADS: [&str; 17] = [
+    "blob uploaded",
+    "blob downloaded",
+    "upload over quota",
+    "later stage planned",
+    "multi-stage job succeeded",
+    "output downloaded",
+    "job retired",
+    "retired job read",
+    "retired jobs received",
+    "retired job deleted",
+    "job deleted before it retired",
+    "job deletion rejected",
+    "job expired",
+    "blob deleted",
+    "deletion of an input rejected",
+    "blob expired",
+    "log pruned",
+];
+
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 31] = [
+pub const FAULTS: [&str; 33] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -72,6 +96,8 @@ pub const FAULTS: [&str; 31] = [
     "restart from snapshot",
     "purged log seen",
     "stale batch ignored",
+    "node rolled back",
+    "blob transfer retried",
     "agent left",
     "agent crashed",
     "crashed shards reported",

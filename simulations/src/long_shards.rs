@@ -83,6 +83,7 @@ impl LongShards {
             jobs_each: 12 + self.duration_ms / (5 * MINUTE_MS),
             schedule,
             faults_ms: last_ms + MINUTE_MS,
+            awaits_sweep: false,
             long_shards: Some(self),
             ..Plan::of(seed)
         }

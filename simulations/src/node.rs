@@ -10,16 +10,18 @@ use crate::network::{Connection, Endpoint, Network, NodeTransport};
 use crate::oracle::{ObservedMachine, Oracle};
 use crate::plan::{NODES, Plan};
 use crate::rng::SimRng;
-use crate::storage::Storage;
+use crate::storage::{Image, Storage};
 use crate::trace::{Kind, Trace};
-use forge_event::{AgentId, EventIndex, LeaseId, NodeId, Runs};
+use forge_event::{AgentId, Digest, EventIndex, LeaseId, NodeId, Runs};
 use forge_hub::dispatcher::{self, Dispatcher, RestAccess, SessionEvent, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::handle::retired::RetiredJobs;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
 use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
+use forge_hub::storage::past::PastStates;
+use forge_hub::storage::prune;
 use forge_hub::{Hub, Metrics};
-use forge_log::{Disk, Executor, Log, Options, RaftLog, Timing};
+use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog, Timing};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,6 +72,13 @@ struct NodeSlot {
     start_count: u64,
     running: Option<Running>,
     rng: SimRng,
+}
+
+/// A copy of all the data of a node.
+pub(crate) struct NodeImage {
+    storage: Image,
+    blobs: BlobFolder,
+    retired: RetiredJobs,
 }
 
 struct Running {
@@ -160,6 +169,36 @@ impl Cluster {
         lock(&self.0.nodes)[&node].storage.clone()
     }
 
+    pub fn start_count(&self, node: u64) -> u64 {
+        lock(&self.0.nodes)[&node].start_count
+    }
+
+    /// Returns the blobs that a node has files of, whether or not it is running.
+    pub fn blob_files(&self, node: u64) -> BTreeSet<Digest> {
+        lock(&self.0.nodes)[&node].blob_folder.digests()
+    }
+
+    /// Copies all the data of a node, if it is running.
+    pub fn image(&self, node: u64) -> Option<NodeImage> {
+        let (mut dump, copy) = (Vec::new(), CommittedWorld::default());
+        self.committed(node)?.export_projection(&mut dump).expect("a database in memory is readable");
+        copy.import_projection(&mut &dump[..]).expect("the dump is intact");
+        let slot = &lock(&self.0.nodes)[&node];
+        Some(NodeImage {
+            storage: slot.storage.image(),
+            blobs: slot.blob_folder.copy(),
+            retired: copy.retired().clone(),
+        })
+    }
+
+    /// Replaces all the data of a node that is down.
+    pub fn restore(&self, node: u64, NodeImage { storage, blobs, retired }: NodeImage) {
+        let mut nodes = lock(&self.0.nodes);
+        let slot = nodes.get_mut(&node).expect("the node exists");
+        slot.storage.roll_back(storage);
+        (slot.blob_folder, slot.retired) = (blobs, retired);
+    }
+
     /// Returns the node that considers itself leader in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let nodes = lock(&self.0.nodes);
@@ -244,7 +283,7 @@ impl Cluster {
         shared.network.enter(node, start_number, links, agents);
         let stop = CancellationToken::new();
         let folder = lock(&shared.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
-        let dir = BlobDir::open(folder).expect("the temporary directory is writable").simulated(clock.clone());
+        let dir = BlobDir::open(folder).expect("the temporary directory is writable").unsynced();
         let resources = NodeResources {
             blobs: Some(dir),
             rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
@@ -263,9 +302,10 @@ impl Cluster {
             resources,
             stop: stop.clone(),
         });
-        let core::Core { hub, blobs, dispatcher, mut tasks, blob_links, .. } = core;
+        let core::Core { hub, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
         tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
         tasks.spawn(blobs::scrub(blobs.clone(), None, metrics, stop.clone()));
+        tasks.spawn(prune::run(hub.clone(), PastStates::new(hub.clone(), budget)));
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
         let running = Running { start_number, hub, blobs, log, committed, alive, stop, tasks };

@@ -6,7 +6,7 @@ use crate::report::Failure;
 use crate::trace::{Kind, Trace};
 use bytes::Bytes;
 use forge_adapters::Registry;
-use forge_event::{Digest, Event, EventIndex, Head};
+use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_log::{CommittedBatch, Machine};
 use forge_projections::{RecordedBatch, World};
@@ -81,6 +81,11 @@ impl Oracle {
         count.checked_sub(1).map_or(0, |at| inner.batches[at].1)
     }
 
+    /// Returns the number of batches that end at or before `event`.
+    pub fn batch_count(&self, event: EventIndex) -> usize {
+        lock(&self.0).batches.partition_point(|(head, _)| head.events <= event.0)
+    }
+
     /// Returns the encoded batches in order.
     pub fn frames(&self) -> Vec<Bytes> {
         lock(&self.0).frames.clone()
@@ -96,6 +101,11 @@ impl Oracle {
         }
     }
 
+    fn check_projection(&self, node: u64, committed: &CommittedWorld, is_final: bool) {
+        let (world, retired) = (committed.read(World::clone), committed.retired());
+        self.observe(&Observation::Projection { node, world: &world, retired, is_final });
+    }
+
     fn compare_roots(&self, node: u64, committed: &CommittedWorld) {
         let batches = committed.read(|world| world.head.batches);
         if !batches.is_multiple_of(ROOTS_EVERY) {
@@ -104,15 +114,17 @@ impl Oracle {
         let Some(reference) = lock(&self.0).roots.get(&batches).cloned() else { return };
         let own = committed.read(World::clone).roots();
         self.observe(&Observation::Roots { node, batches, own: &own, reference: &reference });
+        self.check_projection(node, committed, false);
     }
 
     /// Compares a node's final state with the reference.
-    pub fn check_final_state(&self, node: u64, committed: &CommittedWorld) {
+    pub fn check_final_state(&self, node: u64, committed: &CommittedWorld, is_healthy: bool) {
         let (head, own) = committed.read(|world| (world.head, world.clone().roots()));
+        self.check_projection(node, committed, self.read(|world| world.head == head));
         let mut inner = lock(&self.0);
         let reference = inner.world.roots();
         let expected = inner.world.head;
-        inner.observe(&Observation::Last { node, head, expected, own: &own, reference: &reference });
+        inner.observe(&Observation::Last { node, head, expected, own: &own, reference: &reference, is_healthy });
     }
 
     /// Passes the final reference state to the invariants.
@@ -137,6 +149,36 @@ impl Inner {
         }
     }
 
+    /// Counts the workloads and faults that show in a batch, which was applied to `before`.
+    fn count(&self, batch: &EventBatch, before: &World) {
+        let trace = &self.trace;
+        for Fact { origin, event } in &batch.facts {
+            match event {
+                Event::JobDeleted(_) if origin.is_none() => trace.count_workload("job expired"),
+                Event::JobDeleted(e) if before.jobs.get(e.job).is_none() => trace.count_workload("retired job deleted"),
+                Event::JobDeleted(_) => trace.count_workload("job deleted before it retired"),
+                Event::BlobDeleted(_) if origin.is_none() => trace.count_workload("blob expired"),
+                Event::BlobDeleted(_) => trace.count_workload("blob deleted"),
+                _ => {}
+            }
+        }
+        for (_, event) in batch.events() {
+            match event {
+                Event::StagePlanned(e) if e.stage > 0 => trace.count_workload("later stage planned"),
+                Event::JobSucceeded(e) if before.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1) => {
+                    trace.count_workload("multi-stage job succeeded");
+                }
+                Event::JobRetired(_) => trace.count_workload("job retired"),
+                Event::LogPruned(_) => trace.count_workload("log pruned"),
+                Event::CheckpointReceived(_) => trace.count_fault("checkpoint taken"),
+                Event::AgentJoined(e) if !e.crashed.is_empty() => trace.count_fault("crashed shards reported"),
+                Event::LeasesRenewed(_) => trace.count_fault("leases renewed"),
+                Event::ShardResumed(_) => trace.count_fault("shard resumed"),
+                _ => {}
+            }
+        }
+    }
+
     /// Appends a batch that no node has applied before.
     fn commit(&mut self, batch: &CommittedBatch) {
         if batch.batch.expected != self.world.head {
@@ -148,7 +190,7 @@ impl Inner {
         let rederived = catch_unwind(AssertUnwindSafe(|| invariants::batch_is_reproducible::rederive(world, batch)));
         let rederived = rederived.unwrap_or_else(|_| Err("re-deriving it panicked".into()));
         if rederived.is_err() {
-            self.world = before;
+            self.world = before.clone();
             let world = &mut self.world;
             let folded = catch_unwind(AssertUnwindSafe(|| {
                 world.fold(RecordedBatch::new(&batch.batch, &batch.frame), &Registry)
@@ -157,19 +199,7 @@ impl Inner {
         }
         self.batches.push((batch.head, batch.raft_index));
         self.frames.push(batch.frame.clone());
-        for (_, event) in batch.batch.events() {
-            match event {
-                Event::CheckpointReceived(_) => self.trace.count_fault("checkpoint taken"),
-                Event::AgentJoined(e) if !e.crashed.is_empty() => self.trace.count_fault("crashed shards reported"),
-                Event::LeasesRenewed(_) => self.trace.count_fault("leases renewed"),
-                Event::StagePlanned(e) if e.stage > 0 => self.trace.count_workload("later stage planned"),
-                Event::JobSucceeded(e) if self.world.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1) => {
-                    self.trace.count_workload("multi-stage job succeeded");
-                }
-                Event::ShardResumed(_) => self.trace.count_fault("shard resumed"),
-                _ => {}
-            }
-        }
+        self.count(&batch.batch, &before);
         if self.world.head.batches.is_multiple_of(ROOTS_EVERY) {
             let roots = self.world.roots();
             self.roots.insert(self.world.head.batches, roots);
@@ -238,6 +268,10 @@ impl Machine for ObservedMachine {
         let entry = known.map_or(0, |(_, entry)| entry);
         let known = known.map(|(head, _)| head);
         self.oracle.observe(&Observation::Restored { node: self.node, head, known, from_peer, entry });
+        if from_peer && self.inner.read(|world| world.jobs.has_retired_any()) {
+            self.trace.count_workload("retired jobs received");
+        }
+        self.oracle.check_projection(self.node, &self.inner, false);
         self.oracle.compare_roots(self.node, &self.inner);
         Ok(())
     }

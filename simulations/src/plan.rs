@@ -11,6 +11,11 @@ pub const NODES: u64 = 3;
 pub const AGENT_SLOTS_MAX: u32 = 4;
 /// The memory that every agent declares.
 pub const AGENT_MEMORY_BYTES: u64 = 1 << 30;
+/// One seed in this many has a long run. Nodes delete the files of blobs only after a grace period, which outlasts the
+/// faults of the other runs.
+const LONG_RUN_EVERY: u64 = 25;
+/// A long run has this many times the usual period of faults.
+const LONG_RUN_PERIODS: u64 = 5;
 
 /// How an agent behaves; see `agents/`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -96,6 +101,15 @@ pub enum Fault {
     },
     /// A batch built on stale state is appended, as if by a deposed leader.
     StaleBatch,
+    /// The node's data is copied, and restored at least `age_ms` later. If the others' log `is_purged` by then, the node
+    /// may need a snapshot.
+    Rollback {
+        target: Target,
+        age_ms: u64,
+        is_purged: bool,
+    },
+    /// An operator prunes the segments that the leader has archived.
+    Prune,
     /// The agent can reach no node for `for_ms`, and keeps computing.
     AgentOffline {
         agent: u64,
@@ -122,6 +136,12 @@ pub struct Plan {
     pub segment_events: u64,
     /// The project's quota of blobs, if it is small enough to be reached.
     pub blob_count_max: Option<u64>,
+    /// How long after its end a job retires. With `None`, none does within a run of the usual length.
+    pub retire_after_ms: Option<u64>,
+    /// The project's retention period.
+    pub retention_ms: Option<u64>,
+    /// Whether the run goes on until the nodes have deleted the files of deleted blobs.
+    pub awaits_sweep: bool,
     pub long_shards: Option<LongShards>,
 }
 
@@ -147,7 +167,8 @@ impl Plan {
                 drift_permille: rng.between(0, 20) as i64 - 10,
             })
             .collect();
-        let faults_ms = rng.between(8_000, 9_500);
+        let (period_ms, is_long) = (rng.between(8_000, 9_500), seed.is_multiple_of(LONG_RUN_EVERY));
+        let period_count = if is_long { LONG_RUN_PERIODS } else { 1 };
         Plan {
             seed,
             agent_kinds,
@@ -155,17 +176,36 @@ impl Plan {
             jobs_each: 18,
             conditions,
             skews,
-            schedule: schedule(rng, faults_ms),
-            faults_ms,
+            schedule: schedule(rng, period_ms, period_count),
+            faults_ms: period_ms * period_count,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
             blob_count_max: rng.chance(300).then(|| rng.between(8, 16)),
+            retire_after_ms: rng.chance(900).then(|| *rng.pick(&[0, 0, 100, 700, 2_000])),
+            retention_ms: rng.chance(350).then(|| rng.between(1_000, 5_000)),
+            awaits_sweep: is_long,
             long_shards: None,
         }
     }
 }
 
-fn schedule(rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
+fn schedule(rng: &mut SimRng, period_ms: u64, period_count: u64) -> Vec<(u64, Fault)> {
+    let mut all = Vec::new();
+    for from_ms in (0..period_count).map(|period| period * period_ms) {
+        all.extend(period(rng, period_ms).into_iter().map(|(at_ms, fault)| (from_ms + at_ms, fault)));
+    }
+    // At most once, because a second rollback could take the only remaining copy of a blob.
+    if rng.chance(600) {
+        let rollback =
+            Fault::Rollback { target: target(rng), age_ms: rng.between(200, 3_000), is_purged: rng.chance(500) };
+        all.push((rng.between(0, period_count * period_ms - 5_000), rollback));
+    }
+    all.sort_by_key(|(at_ms, _)| *at_ms);
+    all
+}
+
+/// Returns the faults of one period, in any order.
+fn period(rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
     // Every run loses at least one leader.
     let kill = match rng.below(3) {
         0 => Fault::Crash { target: Target::Leader, down_ms: rng.between(700, 2_500) },
@@ -186,7 +226,9 @@ fn schedule(rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
     for _ in 0..rng.between(4, 8) {
         all.push((rng.between(0, faults_ms - 500), Fault::StaleBatch));
     }
-    all.sort_by_key(|(at, _)| *at);
+    for _ in 0..rng.below(3) {
+        all.push((rng.between(2_000, faults_ms - 500), Fault::Prune));
+    }
     all
 }
 

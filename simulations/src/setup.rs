@@ -62,6 +62,14 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     admin(cluster, "money", credits.into()).await?;
     let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };
     admin(cluster, "quota", QuotaSet { project: PROJECT, quota, replaces: None }.into()).await?;
+    let retirement = RetentionChanged { retire_after: plan.retire_after_ms.map(DurationMs), period: None };
+    admin(cluster, "retirement", retirement.into()).await?;
+    admin(
+        cluster,
+        "retention",
+        ProjectRetentionSet { project: PROJECT, period: plan.retention_ms.map(DurationMs) }.into(),
+    )
+    .await?;
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! A node's storage: a disk and a set of files that lose power together.
 
+use crate::disk::Sectors;
 use crate::lock;
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -8,20 +9,13 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-pub(crate) const SECTOR: usize = 512;
-
 /// A node's storage, which survives its crashes. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Storage(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 pub(crate) struct Inner {
-    /// Data that survives a power cut.
-    pub(crate) synced: Vec<u8>,
-    pub(crate) synced_length: usize,
-    /// Sectors written since the last sync.
-    pub(crate) pending: BTreeMap<usize, Box<[u8; SECTOR]>>,
-    pub(crate) length: usize,
+    pub(crate) disk: Sectors,
     pub(crate) files: BTreeMap<String, Arc<[u8]>>,
     /// Incremented on every start and power cut, which invalidates existing handles.
     start_number: u64,
@@ -30,6 +24,13 @@ pub(crate) struct Inner {
     sync_ms: (u64, u64),
     pub(crate) rng: SimRng,
     trace: Trace,
+}
+
+/// A copy of a node's storage.
+#[derive(Debug)]
+pub struct Image {
+    disk: Sectors,
+    files: BTreeMap<String, Arc<[u8]>>,
 }
 
 /// A handle to the storage, valid until the power fails.
@@ -42,10 +43,7 @@ pub struct Powered {
 impl Storage {
     pub fn new(rng: SimRng, trace: Trace) -> Storage {
         Storage(Arc::new(Mutex::new(Inner {
-            synced: Vec::new(),
-            synced_length: 0,
-            pending: BTreeMap::new(),
-            length: 0,
+            disk: Sectors::default(),
             files: BTreeMap::new(),
             start_number: 0,
             fuse: None,
@@ -68,31 +66,21 @@ impl Storage {
         inner.fuse = None;
         inner.start_number += 1;
         let inner = &mut *inner;
-        let grown = inner.rng.chance(500);
-        let length = if inner.length > inner.synced_length && !grown { inner.synced_length } else { inner.length };
-        for (sector, bytes) in std::mem::take(&mut inner.pending) {
-            let at = sector * SECTOR;
-            if at >= length {
-                continue;
-            }
-            let kept = match inner.rng.below(8) {
-                0..=2 => SECTOR,
-                3..=5 => 0,
-                _ => inner.rng.between(1, SECTOR as u64 - 1) as usize,
-            };
-            if kept == 0 {
-                inner.trace.count_fault("sector lost");
-            } else if kept < SECTOR {
-                inner.trace.count_fault("sector torn");
-            }
-            if inner.synced.len() < at + SECTOR {
-                inner.synced.resize(at + SECTOR, 0);
-            }
-            inner.synced[at..at + kept].copy_from_slice(&bytes[..kept]);
-        }
-        inner.synced.resize(length, 0);
-        inner.length = length;
-        inner.synced_length = length;
+        inner.disk.cut_power(&mut inner.rng, &inner.trace);
+    }
+
+    /// Returns what a snapshot of the node's virtual machine would contain.
+    pub fn image(&self) -> Image {
+        let inner = lock(&self.0);
+        Image { disk: inner.disk.clone(), files: inner.files.clone() }
+    }
+
+    /// Replaces the contents while the node is down. The image's unsynced data fares as in a power cut.
+    pub fn roll_back(&self, image: Image) {
+        let mut inner = lock(&self.0);
+        (inner.disk, inner.files) = (image.disk, image.files);
+        drop(inner);
+        self.cut_power();
     }
 
     /// Schedules a power cut after `operations` writes or syncs.

@@ -14,9 +14,10 @@ use crate::report::Report;
 use crate::rng::SimRng;
 use crate::setup;
 use crate::trace::Trace;
-use forge_event::{Event, EventIndex};
-use forge_log::Log;
-use forge_projections::jobs::JobState;
+use forge_event::{Event, EventIndex, NodeId};
+use forge_hub::storage::blobs::SWEEP_GRACE;
+use forge_log::{Health, Log};
+use forge_projections::jobs::Job;
 use futures::StreamExt;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -28,7 +29,11 @@ const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
 const JOBS_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Timeout for all nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for a sweep to begin once the grace period has passed, and for expired jobs and blobs to be deleted before that.
+const SWEEP_SLACK: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of polls between listings of the nodes' blob directories.
+const POLLS_PER_LISTING: u64 = 10;
 
 /// Runs one seed.
 pub fn run_seed(seed: u64, options: Options) -> Report {
@@ -98,9 +103,12 @@ async fn run_scenario(
     };
     let watcher = injector.clone();
     tasks.spawn(async move {
-        loop {
+        for poll in 1u64.. {
             tokio::time::sleep(POLL_INTERVAL).await;
             watcher.check_archives();
+            if poll.is_multiple_of(POLLS_PER_LISTING) {
+                watcher.check_blob_files(false);
+            }
         }
     });
     injector.run(plan).await;
@@ -113,40 +121,69 @@ async fn run_scenario(
         Ok(())
     });
     answered.await.unwrap_or_else(|_| Err("clients are still waiting for responses".to_owned()))?;
-    let ended = tokio::time::timeout(JOBS_TIMEOUT, all_ended(oracle));
+    let ended = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |job| job.ended.is_none()));
     ended.await.map_err(|_| "jobs did not finish".to_owned())?;
+    let retired = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |_| plan.retire_after_ms.is_some()));
+    retired.await.map_err(|_| "jobs did not retire".to_owned())?;
+    if plan.awaits_sweep {
+        await_sweep(plan, &injector).await?;
+    }
     let agreed = tokio::time::timeout(CONVERGENCE_TIMEOUT, all_agree(cluster, oracle));
     agreed.await.map_err(|_| "nodes did not converge".to_owned())
 }
 
-async fn all_ended(oracle: &Oracle) {
-    while oracle.read(|world| world.jobs.iter().any(|(_, job)| job.ended.is_none())) {
+async fn until_no_job(oracle: &Oracle, is_pending: impl Fn(&Job) -> bool) {
+    while oracle.read(|world| world.jobs.iter().any(|(_, job)| is_pending(job))) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Leaves the cluster idle until everything that has expired or was deleted must be gone from every disk.
+async fn await_sweep(plan: &Plan, injector: &FaultInjector) -> Result<(), String> {
+    let unrecorded_count = injector.check_blob_files(false);
+    tokio::time::sleep(SWEEP_GRACE + SWEEP_SLACK).await;
+    let swept_count = unrecorded_count.saturating_sub(injector.check_blob_files(true));
+    (0..swept_count).for_each(|_| injector.trace.count_workload("blob file swept"));
+    let (hub, _) = injector.cluster.hub(1).ok_or("n1 is not running")?;
+    let has_retired_jobs = hub.retired().scan(|reader| Ok(!reader.classes(None)?.is_empty()));
+    let has_blobs = hub.read(|world| world.tenants.blobs().from(Default::default()).next().is_some());
+    let is_empty = !has_retired_jobs.map_err(|error| error.to_string())? && !has_blobs;
+    if is_empty || plan.retention_ms.is_none() { Ok(()) } else { Err("jobs or blobs did not expire".into()) }
+}
+
+/// Returns whether a node votes, and the leader reports it as healthy.
+fn is_healthy(cluster: &Cluster, node: u64) -> bool {
+    let Some(leader) = cluster.leader().and_then(|leader| cluster.log(leader)) else { return false };
+    let status = leader.status();
+    let member = status.members.iter().find(|member| member.node == NodeId(node));
+    member.is_some_and(|member| member.voter && status.health(member) == Health::Healthy)
+        && cluster.log(node).is_some_and(|log| !log.status().repairing)
+}
+
 async fn all_agree(cluster: &Cluster, oracle: &Oracle) {
     loop {
-        let expected = oracle.read(|world| world.head);
+        let (expected, pruned) = oracle.read(|world| (world.head, world.cluster.pruned().last));
+        let has_pruned = |node| cluster.log(node).is_some_and(|log| log.pruned() == pruned);
         let agrees = |node| cluster.committed(node).is_some_and(|c| c.read(|world| world.head == expected));
-        if (1..=NODES).all(agrees) {
+        if (1..=NODES).all(|node| agrees(node) && has_pruned(node) && is_healthy(cluster, node)) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Checks every node's final state and its entire history.
+/// Checks every node's final state and all the history that it has not pruned.
 async fn finish(cluster: &Cluster, oracle: &Oracle) {
     let frames = oracle.frames();
     // Check states first, because the nodes keep running while history is read.
     for node in 1..=NODES {
-        cluster.committed(node).iter().for_each(|committed| oracle.check_final_state(node, committed));
+        let Some(committed) = cluster.committed(node) else { continue };
+        oracle.check_final_state(node, &committed, is_healthy(cluster, node));
     }
     for node in 1..=NODES {
         let Some(log) = cluster.log(node) else { continue };
-        let mut history = log.read(EventIndex(1));
-        let mut batches = 0;
+        let mut history = log.read(EventIndex(log.pruned().0 + 1));
+        let mut batches = oracle.batch_count(log.pruned());
         let reason = loop {
             if batches == frames.len() {
                 break None;
@@ -181,8 +218,6 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
     oracle.read(|world| {
         report.batches = world.head.batches;
         report.events = world.head.events;
-        report.jobs = world.jobs.count();
-        report.succeeded = world.jobs.iter().filter(|(_, j)| j.state == JobState::Succeeded).count() as u64;
     });
     for frame in oracle.frames() {
         let Ok((batch, _)) = forge_event::codec::decode_batch(&frame) else { continue };
@@ -190,7 +225,9 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
             match event {
                 Event::LeaderStarted(_) => report.leader_changes += 1,
                 Event::ResultAccepted(e) => report.shards += e.shards.count(),
+                Event::JobSucceeded(_) => report.succeeded += 1,
                 Event::JobSubmitted(_) | Event::JobCancelRequested(_) | Event::CreditsIssued(_) => {
+                    report.jobs += u64::from(matches!(event, Event::JobSubmitted(_)));
                     report.acknowledged += 1;
                 }
                 _ => {}

@@ -24,8 +24,8 @@ impl Invariant for AcknowledgedNotLost {
                     format!("n{node} applied a conflicting event {}; {} was acknowledged", before.events + 1, self.last)
                 })
             }
-            Observation::ReadBack { node, index, found } => {
-                ensure(*found, || format!("n{node} is missing acknowledged event {index}"))
+            Observation::ReadBack { node, job, applied, .. } => {
+                ensure(applied.0 >= job.0, || format!("n{node} is missing acknowledged event {}", job.0))
             }
             Observation::ChainFault { agent, detail } => Err(format!("agent {agent}: {detail}")),
             Observation::Last { node, head, .. } => ensure(head.events >= self.last.0, || {

@@ -8,21 +8,30 @@ mod charges_within_quote;
 mod credits_paid_once;
 mod earnings_within_payments;
 mod every_job_ends;
+mod files_match_blobs;
 mod idempotent_submissions;
+mod jobs_stay_until_deleted;
 mod leases_exclusive_and_fenced;
 mod ledger_zero;
 mod long_shards_run_once;
 mod no_resumed_lease_recomputed;
 mod nodes_stay_up;
 mod one_final_result;
+mod open_jobs_keep_their_blobs;
+mod projection_matches_log;
+mod quota_matches_blobs;
 mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
+mod retired_jobs_leave_no_trace;
+mod rolled_back_node_is_repaired;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
+use forge_hub::handle::retired::RetiredJobs;
 use forge_log::CommittedBatch;
 use forge_projections::World;
+use std::collections::BTreeSet;
 
 /// Something that happened in a run.
 #[derive(Debug)]
@@ -38,8 +47,17 @@ pub enum Observation<'a> {
     Restored { node: u64, head: Head, known: Option<Head>, from_peer: bool, entry: u64 },
     /// A client's request was acknowledged as event `index`.
     Acknowledged { idempotency: Digest, index: EventIndex },
-    /// A client read a job after its submission was acknowledged as event `index`.
-    ReadBack { node: u64, index: EventIndex, found: bool },
+    /// A client read a job after its submission was acknowledged, from a node that had applied event `applied`.
+    ReadBack { node: u64, job: JobId, applied: EventIndex, found: bool },
+    /// A client downloaded a job's output.
+    Downloaded { digest: Digest, bytes: &'a [u8] },
+    /// A node's state and its projection of retired jobs. If it `is_final`, no node is ahead of this one.
+    Projection { node: u64, world: &'a World, retired: &'a RetiredJobs, is_final: bool },
+    /// The blobs in the state, and those that each node has a file of. If the cluster `is_swept`, it has been idle long
+    /// enough to delete and fetch files.
+    BlobFiles { recorded: &'a BTreeSet<Digest>, files: &'a [BTreeSet<Digest>], is_swept: bool },
+    /// A node that had reached `applied` was rolled back to an earlier copy of its data.
+    RolledBack { node: u64, applied: Head },
     /// An agent found that the hub's record of its results differs from its own.
     ChainFault { agent: u64, detail: String },
     /// An agent took on a shard, to compute it as soon as there is room.
@@ -61,8 +79,8 @@ pub enum Observation<'a> {
     Halted { node: u64, reason: String },
     /// Something failed to finish after the faults were over.
     Stuck { what: String },
-    /// The final state of a node.
-    Last { node: u64, head: Head, expected: Head, own: &'a [Digest], reference: &'a [Digest] },
+    /// The final state of a node, and whether it votes and the leader reports it as healthy.
+    Last { node: u64, head: Head, expected: Head, own: &'a [Digest], reference: &'a [Digest], is_healthy: bool },
     /// A node's history is incomplete or corrupt.
     HistoryBroken { node: u64, reason: String },
     /// The run is over.
@@ -99,6 +117,13 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(no_resumed_lease_recomputed::NoResumedLeaseRecomputed::default()),
         Box::new(resources_within_capacity::ResourcesWithinCapacity::default()),
         Box::new(long_shards_run_once::LongShardsRunOnce::default()),
+        Box::new(quota_matches_blobs::QuotaMatchesBlobs::default()),
+        Box::new(open_jobs_keep_their_blobs::OpenJobsKeepTheirBlobs::default()),
+        Box::new(files_match_blobs::FilesMatchBlobs::default()),
+        Box::new(jobs_stay_until_deleted::JobsStayUntilDeleted::default()),
+        Box::new(retired_jobs_leave_no_trace::RetiredJobsLeaveNoTrace::default()),
+        Box::new(projection_matches_log::ProjectionMatchesLog::default()),
+        Box::new(rolled_back_node_is_repaired::RolledBackNodeIsRepaired::default()),
         Box::new(archive_covers_purge::ArchiveCoversPurge::default()),
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(nodes_stay_up::NodesStayUp),

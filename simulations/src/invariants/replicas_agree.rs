@@ -26,7 +26,7 @@ impl Invariant for ReplicasAgree {
             Observation::Roots { node, batches, own, reference } => ensure(own == reference, || {
                 format!("after batch {batches} n{node} differs in: {}", differing(own, reference))
             }),
-            Observation::Last { node, head, expected, own, reference } => {
+            Observation::Last { node, head, expected, own, reference, .. } => {
                 ensure(head == expected, || {
                     format!("n{node} ended at batch {}, its peers at {}", head.batches, expected.batches)
                 })?;

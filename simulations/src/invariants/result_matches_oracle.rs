@@ -18,6 +18,9 @@ impl Invariant for ResultMatchesOracle {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        if let Observation::Downloaded { digest, bytes } = observation {
+            return ensure(Digest::of(bytes) == *digest, || format!("output {digest} has other contents"));
+        }
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         for (index, event) in batch.batch.events() {
             match event {

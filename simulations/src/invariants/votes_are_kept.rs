@@ -1,4 +1,4 @@
-//! A node that granted or requested a vote in a term remembers that term after a crash.
+//! A node that granted or requested a vote in a term remembers that term after a crash, unless it was rolled back.
 
 use super::{Invariant, Observation, ensure};
 use std::collections::BTreeMap;
@@ -23,6 +23,10 @@ impl Invariant for VotesAreKept {
             Observation::Recovered { node, term } => {
                 let promised = self.promised.get(node).copied().unwrap_or(0);
                 ensure(*term >= promised, || format!("n{node} voted in term {promised} but restarted in {term}"))
+            }
+            Observation::RolledBack { node, .. } => {
+                self.promised.remove(node);
+                Ok(())
             }
             _ => Ok(()),
         }

@@ -1,6 +1,6 @@
 //! Runs a few seeds with all faults and all invariants.
 
-use forge_simulations::{Corpus, FAULTS, Options, Report, core_count, run_on_threads, run_seed};
+use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, core_count, run_on_threads, run_seed};
 
 /// Highest seed to try while waiting for rare faults to trigger.
 const SEED_MAX: u64 = 24;
@@ -14,7 +14,7 @@ fn run(seeds: &[u64]) -> Vec<Report> {
 #[test]
 fn every_invariant_holds_under_every_fault() {
     let seeds: Vec<u64> = (1..=8).collect();
-    let faults: Vec<&str> = FAULTS.into_iter().filter(|fault| *fault != RAREST).collect();
+    let faults: Vec<&str> = FAULTS.into_iter().chain(WORKLOADS).filter(|fault| *fault != RAREST).collect();
     let mut corpus = Corpus::default();
     run(&seeds).iter().for_each(|report| corpus.add(report));
     // Any change in message order changes which seeds hit rare faults, so keep going until all have triggered.
@@ -28,7 +28,7 @@ fn every_invariant_holds_under_every_fault() {
     assert!(corpus.virtual_ms_min >= 10_000, "a run was shorter than 10 simulated seconds:\n{corpus}");
     assert!(corpus.leader_changes_min >= 1, "a run had no leader change:\n{corpus}");
     assert!(corpus.jobs_min >= 50, "a run had too few jobs:\n{corpus}");
-    assert_eq!(corpus.never_triggered(&faults), Vec::<&str>::new(), "these faults were never triggered:\n{corpus}");
+    assert_eq!(corpus.never_triggered(&faults), Vec::<&str>::new(), "these never happened:\n{corpus}");
 }
 
 #[test]

@@ -1,4 +1,7 @@
-//! Simulated clients that upload blobs and submit, cancel and read jobs, retrying with idempotency keys until they get a response.
+//! Simulated clients that upload blobs and submit, cancel, read and delete jobs. They retry with idempotency keys until
+//! they get a response.
+
+mod deletion;
 
 use crate::blobs::{Access, Transfers};
 use crate::invariants::Observation;
@@ -13,6 +16,7 @@ use forge_adapters::Registry;
 use forge_event::*;
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::PROJECT;
+use forge_projections::jobs::Job;
 use forge_projections::{Command, CommandError, Committed};
 use forge_rule_simulations::origin;
 use serde_json::{Value, json};
@@ -75,21 +79,27 @@ impl Client {
     /// Submits all jobs, and returns once every request has a response.
     pub async fn run(mut self) {
         let mut acked: Vec<AckedRequest> = Vec::new();
+        let mut factored = Vec::new();
         for number in 0..self.jobs {
             tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
-            let matrix = self.upload_input(number).await;
-            let (name, event) = (format!("c{} job {number}", self.number), self.job(number, matrix));
-            if let Response::Done(committed) = self.send(&name, &event).await {
-                acked.push(AckedRequest { name, event, index: committed.index });
+            let (name, matrix) = (format!("c{} job {number}", self.number), self.upload_input(number).await);
+            let mut submitted = self.submit(name.clone(), number, matrix).await;
+            factored.extend(matrix);
+            if submitted.is_none() && matrix.is_some() {
+                // The matrix was deleted in the meantime.
+                submitted = self.submit(format!("{name} again"), number, None).await;
             }
+            acked.extend(submitted);
             if acked.is_empty() {
                 continue;
             }
-            match self.rng.below(10) {
+            match self.rng.below(12) {
                 0 => self.cancel(&acked).await,
                 1 | 2 => self.resend(&acked).await,
                 3..=5 => self.read_back(&acked).await,
                 6 => self.issue(number).await,
+                7 | 8 => self.delete_job(&acked).await,
+                9 | 10 => self.delete_upload(number).await,
                 _ => {}
             }
         }
@@ -98,6 +108,15 @@ impl Client {
             self.resend(&acked).await;
             self.read_back(&acked).await;
         }
+        for matrix in factored {
+            self.fetch_output(matrix).await;
+        }
+    }
+
+    async fn submit(&mut self, name: String, number: u64, matrix: Option<Matrix>) -> Option<AckedRequest> {
+        let event = self.job(number, matrix);
+        let Response::Done(committed) = self.send(&name, &event).await else { return None };
+        Some(AckedRequest { name, event, index: committed.index })
     }
 
     fn transfers(&mut self) -> Transfers {
@@ -229,28 +248,24 @@ impl Client {
         self.send(&format!("{name} prices"), &prices.into()).await;
     }
 
-    /// Reads an acknowledged job from a random node, after a barrier.
     async fn read_back(&mut self, acked: &[AckedRequest]) {
-        let Some(index) = pick(&mut self.rng, acked).map(|one| one.index) else { return };
+        let Some(one) = pick(&mut self.rng, acked) else { return };
+        self.read_job(JobId::from_event(one.index)).await;
+    }
+
+    /// Reads an acknowledged job from a random node, after a barrier. Returns `None` unless the node responds with it.
+    async fn read_job(&mut self, job: JobId) -> Option<Job> {
         let node = self.rng.between(1, NODES);
-        let (here, there) = (Endpoint::Client(self.number), Endpoint::Node(node));
-        if !self.network.send_once(here, there).await {
-            return;
+        self.network.send_once(Endpoint::Client(self.number), Endpoint::Node(node)).await.then_some(())?;
+        let (hub, died) = self.cluster.hub(node)?;
+        let applied = died.run_until_cancelled(hub.barrier()).await?.ok()?;
+        let found = hub.read_jobs(&[job], |world| world.jobs.get(job).cloned()).ok()?;
+        self.trace.count_fault("read after a barrier");
+        if found.is_some() && hub.read(|world| world.jobs.get(job).is_none()) {
+            self.trace.count_workload("retired job read");
         }
-        let Some((hub, died)) = self.cluster.hub(node) else { return };
-        let read = async {
-            hub.barrier().await.ok()?;
-            Some(hub.read(|world| world.jobs.get(JobId::from_event(index)).is_some()))
-        };
-        let found = tokio::select! {
-            biased;
-            () = died.cancelled() => None,
-            found = read => found,
-        };
-        if let Some(found) = found {
-            self.trace.count_fault("read after a barrier");
-            self.oracle.observe(&Observation::ReadBack { node, index, found });
-        }
+        self.oracle.observe(&Observation::ReadBack { node, job, applied, found: found.is_some() });
+        found
     }
 }
 

@@ -1,0 +1,37 @@
+//! What an open job was given or has written is never deleted, and no job or shard fails for lack of a blob.
+
+use super::{Invariant, Observation, ensure};
+use crate::holds::Holds;
+use forge_event::*;
+use forge_projections::genesis::PROJECT;
+
+/// Failures that only the hub can be blamed for, given what clients submit.
+const HUB_FAILURES: [&str; 4] = ["blob-missing", "blob-not-granted", "wrong-output", "effect-panicked"];
+
+#[derive(Default)]
+pub struct OpenJobsKeepTheirBlobs(Holds);
+
+impl Invariant for OpenJobsKeepTheirBlobs {
+    fn name(&self) -> &'static str {
+        "open_jobs_keep_their_blobs"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        let mut outcome = Ok(());
+        for (index, event) in batch.batch.events() {
+            self.0.apply(index, event);
+            let is_valid = match event {
+                Event::JobFailed(JobFailed { code, .. })
+                | Event::ShardReportedFailed(ShardReportedFailed { code, .. }) => {
+                    !HUB_FAILURES.contains(&code.as_str())
+                }
+                Event::BlobDeleted(e) => self.0.of_open_jobs().all(|(_, digest)| digest != e.digest),
+                _ => true,
+            };
+            outcome = outcome.and(ensure(is_valid, || format!("event {index} is {event:?}")));
+        }
+        let lost = self.0.of_open_jobs().find(|(_, digest)| world.tenants.blobs().get(PROJECT, digest).is_none());
+        outcome.and(lost.map_or(Ok(()), |(job, digest)| Err(format!("open job {job} has lost blob {digest}"))))
+    }
+}

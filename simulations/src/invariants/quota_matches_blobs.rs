@@ -1,0 +1,40 @@
+//! The project has exactly the blobs that something holds, it is charged for their sum, and that is within its quota.
+
+use super::{Invariant, Observation, ensure};
+use crate::holds::Holds;
+use forge_event::*;
+use forge_projections::genesis::PROJECT;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub struct QuotaMatchesBlobs {
+    holds: Holds,
+    count_max: Option<u64>,
+}
+
+impl Invariant for QuotaMatchesBlobs {
+    fn name(&self) -> &'static str {
+        "quota_matches_blobs"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        for (index, event) in batch.batch.events() {
+            self.holds.apply(index, event);
+            if let Event::QuotaSet(e) = event {
+                self.count_max = e.quota.blob_count;
+            }
+        }
+        let (held, blobs) = (self.holds.sizes(), world.tenants.blobs());
+        let known: BTreeMap<Digest, u64> = blobs.from(Digest::default()).collect();
+        let odd = || held.keys().chain(known.keys()).find(|digest| held.get(digest) != known.get(digest));
+        ensure(held == known, || {
+            format!("{} blobs are held, but the state has {}; see {:?}", held.len(), known.len(), odd())
+        })?;
+        let (usage, expected) = (blobs.usage(PROJECT), (held.len() as u64, held.values().sum::<u64>()));
+        ensure((usage.count, usage.bytes) == expected, || {
+            format!("the project is charged for {usage:?}, but has {} blobs of {} bytes", expected.0, expected.1)
+        })?;
+        ensure(self.count_max.is_none_or(|max| usage.count <= max), || format!("{usage:?} exceeds the quota"))
+    }
+}

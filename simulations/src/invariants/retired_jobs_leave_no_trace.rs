@@ -1,0 +1,83 @@
+//! Only a finished job retires, no later event changes it, and the state no longer mentions it.
+//!
+//! The state is searched as text, so that an index which is added later is covered too. There are two exceptions: a
+//! retired job holds its output blobs until it is deleted, and an agent's chain keeps even its rejected results until
+//! the agent has signed them.
+
+use super::{Invariant, Observation, ensure};
+use crate::lifecycles::{Lifecycles, job_of};
+use forge_event::*;
+use forge_projections::World;
+
+/// Number of batches between two searches.
+const SEARCH_EVERY: u64 = 128;
+/// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
+/// highest retired id, the range of jobs that an agent has worked on, and the evidence for its trust level.
+const FIXED_SIZE_FIELDS: [&str; 3] = ["retired_max: Some(", "jobs: Some((", "evidence: Some(("];
+/// The most text between the beginning of such a field and an id in it.
+const FIELD_BYTES_MAX: usize = 64;
+
+#[derive(Default)]
+pub struct RetiredJobsLeaveNoTrace(Lifecycles);
+
+impl Invariant for RetiredJobsLeaveNoTrace {
+    fn name(&self) -> &'static str {
+        "retired_jobs_leave_no_trace"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        match observation {
+            Observation::Committed { batch, world, .. } => {
+                self.0.apply(&batch.batch);
+                batch.batch.events().try_for_each(|(index, event)| self.check_event(index, event))?;
+                if world.head.batches.is_multiple_of(SEARCH_EVERY) { self.search(world) } else { Ok(()) }
+            }
+            Observation::End { world } => self.search(world),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl RetiredJobsLeaveNoTrace {
+    fn check_event(&self, index: EventIndex, event: &Event) -> Result<(), String> {
+        let Some((id, job)) = job_of(event).and_then(|id| self.0.jobs.get_key_value(&id)) else { return Ok(()) };
+        match event {
+            Event::JobRetired(_) => ensure(job.end.is_some(), || format!("{id} retired before it finished")),
+            // A result that arrives this late is still recorded, to keep its agent's chain of results intact.
+            Event::JobDeleted(_) | Event::ResultReceived(_) | Event::ResultRejected(_) => Ok(()),
+            _ => ensure(job.retired.is_none_or(|retired| index < retired), || {
+                format!("event {index} is about a job that has retired: {event:?}")
+            }),
+        }
+    }
+
+    fn search(&self, world: &World) -> Result<(), String> {
+        // Decoding a snapshot leaves out caches and the scratch space of the last batch.
+        let snapshot = postcard::to_stdvec(world).map_err(|error| error.to_string())?;
+        let mut world: World = postcard::from_bytes(&snapshot).map_err(|error| error.to_string())?;
+        let tenants = format!("{:?}", std::mem::take(&mut world.tenants));
+        let chains = format!("{:?}", world.aggregation.chains());
+        let rest = format!("{world:?}").replace(&chains, "");
+        for (text, may_have_retired) in [(rest, false), (tenants, true)] {
+            for (at, id) in job_ids(&text) {
+                let Some(job) = self.0.jobs.get(&id) else { continue };
+                let before = |bytes: usize| &text[text.floor_char_boundary(at.saturating_sub(bytes))..at];
+                let is_exempt = may_have_retired && job.deleted.is_none()
+                    || FIXED_SIZE_FIELDS.iter().any(|field| before(FIELD_BYTES_MAX).contains(field));
+                ensure(job.retired.is_none() || is_exempt, || {
+                    let before = before(300);
+                    format!("after batch {} the state still has {id}, after `{before}`", world.head.batches)
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the job ids in a text, with their offsets.
+fn job_ids(text: &str) -> impl Iterator<Item = (usize, JobId)> {
+    text.match_indices('j').filter_map(|(at, _)| {
+        let digits = text[at + 1..].split(|c: char| !c.is_ascii_digit()).next()?;
+        Some((at, JobId(digits.parse().ok()?)))
+    })
+}
