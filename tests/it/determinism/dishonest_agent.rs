@@ -5,6 +5,7 @@ use super::{PAUSED_MAX, run};
 use forge_adapters::cat_model::formats::{Payload, decode, encode};
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
+use forge_projections::adapter::Adapters;
 use forge_projections::replay::{Options, verify};
 use forge_tests::*;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ impl Executor for WrongSeedExecutor {
     }
 
     fn version(&self) -> u16 {
-        2
+        forge_adapters::Registry.newest(self.kind()).expect("a built-in kind").version()
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {

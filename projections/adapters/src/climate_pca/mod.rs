@@ -99,7 +99,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        2
+        3
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -2,7 +2,7 @@
 
 use forge_agent::Executor;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::Blobs;
+use forge_projections::adapter::{Adapters, Blobs};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Executor for Counted {
     }
 
     fn version(&self) -> u16 {
-        2
+        forge_adapters::Registry.newest(self.kind()).expect("a built-in kind").version()
     }
 
     fn run(&self, payload: &[u8], agent: &mut dyn Host) -> Result<Vec<u8>, Stop> {
