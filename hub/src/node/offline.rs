@@ -42,7 +42,7 @@ impl OfflineError {
 }
 
 /// An open log. Call [`Log::shutdown`] when done.
-pub(super) struct OfflineLog {
+pub struct OfflineLog {
     pub log: Arc<dyn Log>,
     pub committed: Arc<CommittedWorld>,
 }

@@ -31,11 +31,23 @@ pub fn cpu_us(pid: u32) -> Result<u64> {
 /// # Errors
 /// Fails if there is no such process, or this is not Linux.
 pub fn rss_kib(pid: u32) -> Result<u64> {
+    status_kib(pid, "VmRSS")
+}
+
+/// Like [`rss_kib`], but without mapped files.
+///
+/// # Errors
+/// As for [`rss_kib`].
+pub fn rss_anon_kib(pid: u32) -> Result<u64> {
+    status_kib(pid, "RssAnon")
+}
+
+fn status_kib(pid: u32, field: &str) -> Result<u64> {
     let text =
         std::fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("reading RSS of {pid}"))?;
-    let line = text.lines().find_map(|l| l.strip_prefix("VmRSS:"));
+    let line = text.lines().find_map(|l| l.strip_prefix(field)?.strip_prefix(':'));
     let kib = line.and_then(|l| l.split_whitespace().next()).and_then(|f| f.parse().ok());
-    kib.ok_or_else(|| anyhow!("/proc/{pid}/status has no VmRSS"))
+    kib.ok_or_else(|| anyhow!("/proc/{pid}/status has no {field}"))
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@ mod cluster;
 mod dispatch;
 mod failover;
 mod forward_links;
+mod growth;
+mod job_history;
 mod limits;
 mod log;
 mod loss;
@@ -72,6 +74,8 @@ enum Bench {
     Failover(failover::Failover),
     /// Dashboard, list and point-in-time query latency on a hub with many jobs
     Pages(pages::Pages),
+    /// Memory, restart time and list latency as the number of retired jobs grows
+    Growth(growth::Growth),
     /// Scheduler throughput, without network or disk
     Schedule(schedule::Schedule),
 }
@@ -111,6 +115,7 @@ async fn measure(cli: Cli) -> Result<ExitCode> {
             Bench::Agents(options) => agents::run(&options, dir).await,
             Bench::Failover(options) => failover::run(&options, dir).await,
             Bench::Pages(options) => pages::run(&options, dir).await,
+            Bench::Growth(options) => growth::run(&options, dir).await,
             Bench::Schedule(options) => schedule::run(&options, dir).await,
         }
     };
