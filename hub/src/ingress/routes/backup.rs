@@ -5,13 +5,13 @@ use super::blobs::digest_in;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::backup::BackupSource;
-use crate::storage::blobs::BlobError;
+use crate::storage::blobs::{BlobDir, BlobError};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::{Code, Problem};
 use forge_event::Digest;
-use std::convert::Infallible;
+use futures::{Stream, StreamExt};
 use std::io::SeekFrom;
 use tokio::fs::File;
 use tokio::io::AsyncSeekExt;
@@ -23,6 +23,17 @@ const READ_BYTES: usize = 256 << 10;
 
 fn source(request: &ApiRequest) -> Result<&BackupSource, Problem> {
     request.rest.backups.as_ref().ok_or_else(|| Problem::new(Code::NotSupported, "an exported log cannot be backed up"))
+}
+
+/// Returns a body that keeps deleted blobs on this node while it is being sent.
+fn body<S>(request: &ApiRequest, chunks: S) -> Body
+where
+    S: Stream<Item = std::io::Result<bytes::Bytes>> + Send + 'static,
+{
+    let pause = request.rest.blobs.dir().ok().map(BlobDir::pause_sweeps);
+    Body::from_stream(chunks.inspect(move |_| {
+        let _held = &pause;
+    }))
 }
 
 /// Streams a backup of this node, which includes its private keys.
@@ -38,8 +49,8 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
     let busy = || Problem::new(Code::Overloaded, "the node has reached its limit of concurrent backups; try again");
     let mut chunks = source.start().ok_or_else(busy)?;
     tracing::warn!(target: "audit", key = %request.key, "sending a backup, which includes this node's private keys");
-    let chunks = futures::stream::poll_fn(move |cx| chunks.poll_recv(cx).map(|chunk| chunk.map(Ok::<_, Infallible>)));
-    Ok(response::with_type(StatusCode::OK, OCTET_STREAM, Body::from_stream(chunks)))
+    let chunks = futures::stream::poll_fn(move |cx| chunks.poll_recv(cx).map(|chunk| chunk.map(Ok)));
+    Ok(response::with_type(StatusCode::OK, OCTET_STREAM, body(&request, chunks)))
 }
 
 /// Downloads a blob of any project, or an archive segment, that a backup lists.
@@ -60,9 +71,9 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
     let body = match segment {
         Some(mut file) => {
             file.seek(SeekFrom::Start(first)).await.map_err(|error| blob_error(error.into()))?;
-            Body::from_stream(ReaderStream::with_capacity(tokio::io::AsyncReadExt::take(file, length), READ_BYTES))
+            body(&request, ReaderStream::with_capacity(tokio::io::AsyncReadExt::take(file, length), READ_BYTES))
         }
-        None => Body::from_stream(request.rest.blobs.read(digest, range, bytes).await.map_err(blob_error)?),
+        None => body(&request, request.rest.blobs.read(digest, range, bytes).await.map_err(blob_error)?),
     };
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let mut response = response::with_type(status, OCTET_STREAM, body);

@@ -25,7 +25,7 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(3600);
 /// Sweeps until it is dropped.
 pub(super) async fn run(store: &BlobStore) {
     let Ok(dir) = store.dir() else { return };
-    futures::join!(sweep_disk(&store.hub, dir), sweep_bucket(store));
+    futures::join!(sweep_disk(&store.hub, dir), sweep_bucket(store, dir));
 }
 
 fn is_known(hub: &Hub, digest: &Digest) -> bool {
@@ -67,7 +67,7 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
 }
 
 /// On the leader, lists the object store whenever a blob has been removed from the state.
-async fn sweep_bucket(store: &BlobStore) {
+async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     let hub = &store.hub;
     // The state's count of removed blobs before the last sweep that left nothing to do, and when that was.
     let mut swept: Option<(u64, Instant)> = None;
@@ -76,7 +76,8 @@ async fn sweep_bucket(store: &BlobStore) {
         sleep(pause).await;
         let Some(bucket) = store.bucket() else { return };
         let (count, started) = (hub.read(|world| world.tenants.blobs().removed_count()), Instant::now());
-        if !hub.is_leader() || swept.is_some_and(|(seen, at)| seen == count && started < at + BUCKET_INTERVAL) {
+        let is_clean = swept.is_some_and(|(seen, at)| seen == count && started < at + BUCKET_INTERVAL);
+        if !hub.is_leader() || is_clean || dir.is_sweep_paused() {
             continue;
         }
         match remove_objects(hub, &bucket).await {

@@ -8,7 +8,7 @@ use forge_event::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -20,11 +20,13 @@ pub(super) struct Pins {
     opened: Instant,
     /// The number of pins on each file, and when the last one was released.
     files: BTreeMap<Digest, (usize, Instant)>,
+    /// The number of [`SweepPause`]s, and when the last one ended.
+    pauses: (usize, Option<Instant>),
 }
 
 impl Default for Pins {
     fn default() -> Pins {
-        Pins { opened: Instant::now(), files: BTreeMap::new() }
+        Pins { opened: Instant::now(), files: BTreeMap::new(), pauses: (0, None) }
     }
 }
 
@@ -42,7 +44,28 @@ impl Drop for Pin<'_> {
     }
 }
 
+/// Stops this node from sweeping until [`SWEEP_GRACE`] after it is dropped, so that a backup can download blobs that
+/// were deleted after it began.
+pub struct SweepPause(Arc<BlobDir>);
+
+impl Drop for SweepPause {
+    fn drop(&mut self) {
+        let mut pins = self.0.pins();
+        pins.pauses = (pins.pauses.0 - 1, Some(Instant::now()));
+    }
+}
+
 impl BlobDir {
+    pub fn pause_sweeps(self: &Arc<BlobDir>) -> SweepPause {
+        self.pins().pauses.0 += 1;
+        SweepPause(self.clone())
+    }
+
+    pub fn is_sweep_paused(&self) -> bool {
+        let (count, ended) = self.pins().pauses;
+        count > 0 || ended.is_some_and(|ended| ended.elapsed() < SWEEP_GRACE)
+    }
+
     fn pins(&self) -> MutexGuard<'_, Pins> {
         self.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -82,7 +105,7 @@ impl BlobDir {
     pub fn remove_unpinned(&self, unrecorded: &[Digest], as_of: Instant) -> io::Result<u64> {
         self.pins().files.retain(|_, (count, released)| *count > 0 || as_of < *released + SWEEP_GRACE);
         let mut removed = 0;
-        for digest in unrecorded {
+        for digest in unrecorded.iter().take_while(|_| !self.is_sweep_paused()) {
             // Freeing a large file is slow. While it is open, that happens only after the lock has been released.
             let _open = File::open(self.path(digest));
             let pins = self.pins();

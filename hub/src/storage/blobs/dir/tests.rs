@@ -106,3 +106,15 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     assert_eq!(sweep(tokio::time::Instant::now() + SWEEP_GRACE), 1);
     let _ = fs::remove_dir_all(&dir.root);
 }
+
+#[test]
+fn sweep_spares_everything_during_and_just_after_a_backup() {
+    let dir = std::sync::Arc::new(dir("pause"));
+    let (digest, _) = dir.store(&mut [Ok(vec![1])].into_iter()).expect("store blob");
+    let sweep = || dir.remove_unpinned(&[digest], tokio::time::Instant::now() + SWEEP_GRACE).expect("disk I/O");
+    let pause = dir.pause_sweeps();
+    assert_eq!(sweep(), 0);
+    drop(pause);
+    assert_eq!(sweep(), 0, "the client may be about to request the next blob");
+    let _ = fs::remove_dir_all(&dir.root);
+}
