@@ -16,6 +16,7 @@ mod ids;
 mod journal;
 mod kind_help;
 mod local;
+mod logging;
 mod output;
 mod results;
 mod spec_arguments;

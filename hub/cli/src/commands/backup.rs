@@ -1,10 +1,11 @@
 //! `forge backup …`. Only `create` talks to a hub.
 
-use super::local::{block, init_logging, run_command};
+use super::local::{block, run_command};
 use super::{CommandResult, Session};
 use crate::args::Global;
 use crate::fail::{CONFLICT, Failure, OTHER, UNAVAILABLE, VERIFICATION};
 use crate::local::hub::InitFlags;
+use crate::logging::init_logging;
 use crate::output::{self, Format};
 use anyhow::Context as _;
 use clap::Subcommand;

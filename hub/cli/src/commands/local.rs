@@ -9,6 +9,7 @@ use crate::fail::{AUTH, CONFLICT, Failure, OTHER, UNAVAILABLE};
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{InitFlags, RunFlags};
 use crate::local::{agent, demo, hub, ready, signal};
+use crate::logging::init_logging;
 use crate::output::{self, Column, column, field};
 use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
@@ -180,25 +181,6 @@ fn host_name(text: &str) -> Result<String, &'static str> {
 fn gpus(text: &str) -> Result<String, &'static str> {
     let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0 && gpus.model != Gpus::ANY);
     gpus.map(|gpus| gpus.to_string()).ok_or("expected MODEL or MODEL:COUNT:MEMORY, such as a100:4:80GiB")
-}
-
-/// Sets up logging to stderr at `level`. Requests are logged only if `verbose`. `FORGE_LOG` overrides both.
-pub(super) fn init_logging(level: &str, verbose: bool) {
-    let level = if verbose { "info" } else { level };
-    let default = format!("{level},audit={}", if verbose { "info" } else { "warn" });
-    let chosen = std::env::var("FORGE_LOG").ok().filter(|chosen| !chosen.trim().is_empty());
-    let filter = tracing_subscriber::EnvFilter::try_new(log_filter(chosen.as_deref().unwrap_or(&default)));
-    let filter = filter.unwrap_or_else(|_| log_filter(&default).into());
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(output::stderr_has_color());
-    let log = log.with_writer(|| crate::stdio::LogWriter);
-    let _ = log.try_init();
-}
-
-/// Silences the Raft library unless the filter mentions it. It logs missed heartbeats and even an orderly stop as
-/// errors, and the node reports real failures itself.
-fn log_filter(filter: &str) -> String {
-    let raft = forge_log::RAFT_TARGET;
-    if filter.contains(raft) { filter.into() } else { format!("{filter},{raft}=off") }
 }
 
 pub(super) fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
@@ -501,16 +483,5 @@ fn enrol_failure(error: EnrolError) -> Failure {
         EnrolError::Token(_) | EnrolError::NodeToken | EnrolError::Enrolled { .. } => Failure::usage(detail),
         EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
         _ => Failure::from(anyhow::Error::from(error)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn raft_is_silent_unless_the_filter_mentions_it() {
-        assert_eq!(log_filter("info"), "info,openraft=off");
-        assert_eq!(log_filter("info,openraft=debug"), "info,openraft=debug");
     }
 }

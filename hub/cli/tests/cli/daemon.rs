@@ -16,7 +16,7 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(Duration::from_millis(200));
     }
 }
 
@@ -128,7 +128,10 @@ fn cluster_stops_quietly_moves_and_refuses_a_clone() {
     let all = peers.join(",");
     let flags = |at: usize| [&ANY_PORT[..], &["--listen-peers", &peers[at], "--peer", &all]].concat();
     let moved = [0, 1, 2].map(|at| home.node(names[at], &flags(at)));
-    let recorded = || [0, 1, 2].map(|at| status(&moved[0].1)["members"][at]["peers"].as_str().map(String::from));
+    let recorded = || {
+        let members = status(&moved[0].1)["members"].take();
+        [0, 1, 2].map(|at| members[at]["peers"].as_str().map(String::from))
+    };
     until("the new addresses are recorded", || recorded() == peers.clone().map(Some));
     let clone = home.run(&["hub", "run", "--data", &home.path("clone"), "--listen", "127.0.0.1:0", "--peer", &all]);
     clone.with(7).and_error("n3 is already running at");
