@@ -16,6 +16,7 @@ mod enrolments;
 mod events;
 mod explain;
 mod health;
+mod hidden_events;
 mod job_changes;
 mod job_deletion;
 mod job_list;

@@ -1,5 +1,6 @@
 //! Pages and streams of events. A stream sends history and then live events, without gaps.
 
+use super::hidden_events::reveals_spot_check;
 use super::replay::{Replay, ReplayEnd};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, history_problem};
@@ -47,113 +48,6 @@ pub struct EventFilter {
     pub subject: Option<String>,
     /// Whether the caller is allowed to see the spot checks of active jobs.
     pub sees_spot_checks: bool,
-}
-
-/// Whether an event reveals a spot check of an active job, or its outcome. Most attempts after the first are spot
-/// checks, so all of them are hidden until the job finishes.
-fn reveals_spot_check(event: &Event, world: &World) -> bool {
-    let job = match event {
-        Event::SpotCheckChosen(e) => e.job,
-        Event::SpotCheckAbandoned(e) => e.job,
-        Event::ShardVerified(e) => e.job,
-        Event::ShardAssigned(e) if e.attempt > 1 => e.job,
-        Event::ResultReceived(e) if e.attempt > 1 => e.job,
-        Event::ResultAccepted(e) if e.attempt > 1 => e.job,
-        Event::ResultRejected(e) if e.attempt > 1 => e.job,
-        Event::AgentProvenWrong(e) => e.job,
-        Event::CreditShared(e) => e.job,
-        Event::CreditAccrued(e) if e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1) => {
-            e.job
-        }
-        Event::CreditVoided(e) if e.results.iter().any(|paid| paid.attempt > 1) => e.job,
-        Event::LeaseExpired(e) if e.attempt > 1 => e.job,
-        Event::LeaseRevoked(e) if e.attempt > 1 => e.job,
-        Event::ShardReportedFailed(e) if e.attempt > 1 => e.job,
-        Event::AttemptLogged(e) if e.attempt > 1 => e.job,
-        // No wildcard, so that adding an event type forces a decision here.
-        Event::ShardAssigned(_)
-        | Event::ResultReceived(_)
-        | Event::ResultAccepted(_)
-        | Event::ResultRejected(_)
-        | Event::CreditAccrued(_)
-        | Event::LeaseExpired(_)
-        | Event::LeaseRevoked(_)
-        | Event::ShardReportedFailed(_)
-        | Event::AttemptLogged(_)
-        | Event::LeaderStarted(_)
-        | Event::NodeInvited(_)
-        | Event::NodeAdmitted(_)
-        | Event::NodeMoved(_)
-        | Event::NodeRemoved(_)
-        | Event::NodeLost(_)
-        | Event::ClusterRecovered(_)
-        | Event::SegmentArchived(_)
-        | Event::LogPruned(_)
-        | Event::ProjectCreated(_)
-        | Event::ProjectChanged(_)
-        | Event::KeyCreated(_)
-        | Event::KeyRevoked(_)
-        | Event::ProviderCreated(_)
-        | Event::PricesChanged(_)
-        | Event::EnrolmentCreated(_)
-        | Event::EnrolmentRevoked(_)
-        | Event::EnrolmentForgotten(_)
-        | Event::AgentEnrolled(_)
-        | Event::AgentKeyReplaced(_)
-        | Event::AgentJoined(_)
-        | Event::AgentDraining(_)
-        | Event::AgentDrained(_)
-        | Event::AgentUndrained(_)
-        | Event::AgentForgotten(_)
-        | Event::ProviderSuspended(_)
-        | Event::AgentLost(_)
-        | Event::LeasesRenewed(_)
-        | Event::AgentsObserved(_)
-        | Event::JobSubmitted(_)
-        | Event::JobCancelRequested(_)
-        | Event::JobChanged(_)
-        | Event::StagePlanned(_)
-        | Event::EffectStarted(_)
-        | Event::EffectFailed(_)
-        | Event::ResultsSigned(_)
-        | Event::JobReduced(_)
-        | Event::CreditsIssued(_)
-        | Event::CreditsRevoked(_)
-        | Event::CreditPosted(_)
-        | Event::CreditForfeited(_)
-        | Event::PayoutRequested(_)
-        | Event::PayoutConfirmed(_)
-        | Event::PayoutReturned(_)
-        | Event::StagesCompared(_)
-        | Event::ShardSkipped(_)
-        | Event::CreditRefunded(_)
-        | Event::VerificationChanged(_)
-        | Event::JobAdmitted(_)
-        | Event::JobSucceeded(_)
-        | Event::JobFailed(_)
-        | Event::JobCancelled(_)
-        | Event::JobRetired(_)
-        | Event::RetentionChanged(_)
-        | Event::ShardRequeued(_)
-        | Event::CreditHeld(_)
-        | Event::CreditVoided(_)
-        | Event::CreditReleased(_)
-        | Event::StateRooted(_)
-        | Event::BlobRecorded(_)
-        | Event::BlobDeleted(_)
-        | Event::JobDeleted(_)
-        | Event::JobInputsListed(_)
-        | Event::ProjectRetentionSet(_)
-        | Event::ProjectDeleted(_)
-        | Event::CheckpointReceived(_)
-        | Event::ShardResumed(_)
-        | Event::QuotaSet(_)
-        | Event::AgentQuarantined(_)
-        | Event::AgentReleased(_)
-        | Event::AgentRemoved(_)
-        | Event::TrustLevelRequested(_) => return false,
-    };
-    world.jobs.get(job).is_some_and(|job| job.ended.is_none())
 }
 
 impl EventFilter {

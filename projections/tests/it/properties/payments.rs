@@ -195,6 +195,8 @@ fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
     f.leave(witness);
     let unchecked = f.submit(3);
     f.finish(unchecked, &[dishonest_agent]);
+    let stay_in_state = RetentionChanged { retire_after: Some(RetentionChanged::RETIRE_AFTER_MAX), period: None };
+    f.hub.batch(vec![f.hub.api_fact(stay_in_state)]).unwrap();
     f.hub.advance(3 * 86_400_000, |_| {});
     assert_eq!((f.held(dishonest_agent), f.is_recalled(unchecked)), (0, false));
 
