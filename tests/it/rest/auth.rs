@@ -221,3 +221,13 @@ async fn revoking_a_key_closes_its_streams() {
     stream.until("bye").await;
     until("the stream closes", async || stream.next().await.is_none().then_some(())).await;
 }
+
+#[tokio::test]
+async fn deleting_a_project_closes_the_streams_of_its_keys() {
+    let cluster = LocalCluster::start().await;
+    let (admin, project) = (cluster.client(), cluster.project("doomed").await);
+    let auditor = admin.with_key(&cluster.key(&project, &["audit:read"]).await);
+    let mut stream = EventStream::open(&auditor, "/v1/events", None).await;
+    admin.delete(&format!("/v1/projects/{project}")).await.is(204);
+    stream.until("bye").await;
+}

@@ -251,7 +251,7 @@ pub struct EventStream {
     history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
     /// Held while `history` is read.
     reads: Option<[OwnedSemaphorePermit; 2]>,
-    /// The project whose concurrency limits apply.
+    /// The key's tenant, whose concurrency limits apply.
     project: Option<ProjectId>,
     live: Receiver<Arc<CommittedBatch>>,
     ready: VecDeque<Frame>,
@@ -379,7 +379,12 @@ impl EventStream {
             Err(_) => return self.bye(),
         }
         self.cursor = self.cursor.max(batch.last());
-        if batch.events().any(|(_, event)| matches!(event, Event::KeyRevoked(e) if e.key == self.key)) {
+        let revokes_key = |event: &Event| match event {
+            Event::KeyRevoked(e) => e.key == self.key,
+            Event::ProjectDeleted(e) => Some(e.project) == self.project,
+            _ => false,
+        };
+        if batch.events().any(|(_, event)| revokes_key(event)) {
             return self.bye();
         }
         if self.until_terminal && self.filter.ends_in(batch) {
