@@ -197,6 +197,15 @@ impl Agents {
         ensure(self.providers.contains(&id), || Rejection::not_found(id))
     }
 
+    /// Checks that a provider has fewer than [`PROVIDER_AGENTS_MAX`] agents.
+    pub(crate) fn require_room(&self, id: ProviderId) -> Admitted {
+        ensure(self.agent_counts.get(&id).is_none_or(|count| *count < PROVIDER_AGENTS_MAX), || {
+            Rejection::QuotaExceeded {
+                detail: alloc::format!("provider {id} already has {PROVIDER_AGENTS_MAX} agents"),
+            }
+        })
+    }
+
     /// Checks that `epoch` identifies the agent's current session.
     pub(crate) fn require_session(&self, id: AgentId, epoch: Epoch) -> Admitted {
         let agent = self.require(id)?;
@@ -219,10 +228,9 @@ impl Agents {
             }),
             Event::AgentEnrolled(e) => {
                 let is_reusable = self.enrolments.admit_use(e, at)?.is_reusable();
-                let has_room = self.agent_counts.get(&e.provider).is_none_or(|count| *count < PROVIDER_AGENTS_MAX);
-                ensure(has_room || !is_reusable, || Rejection::QuotaExceeded {
-                    detail: alloc::format!("provider {} already has {PROVIDER_AGENTS_MAX} agents", e.provider),
-                })?;
+                if is_reusable {
+                    self.require_room(e.provider)?;
+                }
                 self.require_unused_key(&e.public_key)
             }
             // The node that received the request has verified the signature, and so does every offline replay.

@@ -17,6 +17,8 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agent
     match event {
         Event::EnrolmentCreated(e) if !e.anchor => {
             own_provider(e.provider)?;
+            // Single-use tokens are exempt from the limit on agents.
+            agents.require_room(provider)?;
             ensure(agents.enrolments().count_of(provider) < TOKENS_MAX, || Rejection::QuotaExceeded {
                 detail: alloc::format!(
                     "provider {provider} already has {TOKENS_MAX} enrolment tokens, each of which counts until a day \
