@@ -1,13 +1,14 @@
 //! Reference-counted interning.
 
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Index;
 use serde::{Deserialize, Serialize};
 
 /// Numbers distinct values from 0. An unreferenced value is kept until a new one needs its slot, so the table is
-/// bounded by the number of values in use at one time.
+/// bounded by the number of values in use at one time. Clones of the table share the values.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub(crate) struct Interner<T>(Vec<(T, u64)>);
+pub(crate) struct Interner<T>(Vec<(Arc<T>, u64)>);
 
 impl<T> Default for Interner<T> {
     fn default() -> Self {
@@ -18,11 +19,11 @@ impl<T> Default for Interner<T> {
 impl<T: PartialEq> Interner<T> {
     /// Returns the number of `value` and adds a reference to it.
     pub fn acquire(&mut self, value: T) -> u32 {
-        let known = self.0.iter().position(|(known, _)| *known == value);
+        let known = self.0.iter().position(|(known, _)| **known == value);
         let slot = known.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
         match slot {
-            Some(slot) => self.0[slot] = (value, self.0[slot].1 + 1),
-            None => self.0.push((value, 1)),
+            Some(slot) => self.0[slot] = (Arc::new(value), self.0[slot].1 + 1),
+            None => self.0.push((Arc::new(value), 1)),
         }
         slot.unwrap_or(self.0.len() - 1) as u32
     }
@@ -41,7 +42,7 @@ impl<T: PartialEq> Interner<T> {
 
     /// Returns all values with their numbers, including unreferenced ones.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        (0..).zip(self.0.iter().map(|(value, _)| value))
+        (0..).zip(self.0.iter().map(|(value, _)| value.as_ref()))
     }
 }
 
