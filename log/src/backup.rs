@@ -152,8 +152,8 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let mut entries = open(ENTRIES_FILE)?;
     let header: Header = from_bytes(&read_record(&mut entries)?, "a backup's header").map_err(io::Error::other)?;
     let mut names = header.segments.iter().map(|(name, _)| name).chain(&header.snapshot);
-    if let Some(name) = names.find(|name| name.starts_with('/') || name.contains("..")) {
-        return Err(io::Error::other(format!("the backup names a file outside the log's directory: {name}")));
+    if let Some(name) = names.find(|name| !is_restorable(name)) {
+        return Err(io::Error::other(format!("the backup has an invalid segment or snapshot name: {name}")));
     }
     machine.import_projection(&mut open(PROJECTION_FILE)?)?;
     if let Some(name) = &header.snapshot {
@@ -168,6 +168,12 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let appended = append(&mut store, header.before, &mut entries).await;
     store.close().await;
     appended.map(|()| header.segments.into_iter().map(|(name, sealed)| (name, sealed.digest)).collect())
+}
+
+/// Returns whether a name stays within the log's directory, and is not that of a file which the log opens for writing.
+fn is_restorable(name: &str) -> bool {
+    let is_immutable = [".segment", ".stub", ".base", ".snapshot"].into_iter().any(|suffix| name.ends_with(suffix));
+    is_immutable && !name.starts_with('/') && !name.contains("..")
 }
 
 async fn append(store: &mut LogStore, before: Option<LogId>, input: &mut BufReader<File>) -> io::Result<()> {
