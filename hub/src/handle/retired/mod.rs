@@ -206,7 +206,7 @@ impl RetiredJobs {
     }
 
     /// Returns the number of events that the projection includes.
-    pub(super) fn event_count(&self) -> u64 {
+    pub(crate) fn event_count(&self) -> u64 {
         lock(&self.0.queue).position.head.events
     }
 

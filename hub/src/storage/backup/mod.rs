@@ -122,7 +122,9 @@ impl BackupSource {
         }
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
-            let found = self.hub.read(|now| (now.head == head).then(|| now.clone()));
+            // After a restart or a snapshot from a peer, the projection may include events that the state still lacks.
+            let covers_projection = || self.hub.retired().event_count() <= head.events;
+            let found = self.hub.read(|now| (now.head == head && covers_projection()).then(|| now.clone()));
             found.map(|found| world = found).is_some()
         })?;
         out.start_file(OBJECTS_FILE)?;
