@@ -214,12 +214,19 @@ impl RetiredJobs {
         lock(&self.0.queue).changes.len()
     }
 
-    /// Queues the changes of the batch that took `world` from `before` to its head, without any I/O. The batch is
-    /// skipped if the projection already has it, or is too far behind and has to be rebuilt.
+    /// Queues the changes of the batch that took `world` from `before` to its head. The batch is skipped if the
+    /// projection already has it, or is too far behind and has to be rebuilt. Only the batch of a recovery may cause I/O.
     ///
     /// # Errors
     /// `InvalidData` if the projection was built from a different log.
     pub(super) fn record(&self, before: Head, world: &World) -> io::Result<()> {
+        if world.cluster.incarnation().0 == world.head.events + 1 {
+            // A snapshot from the old leader may have brought a projection that includes events which are now lost.
+            let Position { cluster, head } = lock(&self.0.queue).position;
+            if cluster == world.genesis && (before.events + 1..world.head.events).contains(&head.events) {
+                self.rewind(Position { cluster, head: before })?;
+            }
+        }
         let mut queue = lock(&self.0.queue);
         let Position { cluster, head } = queue.position;
         let ends_here =
@@ -232,6 +239,15 @@ impl RetiredJobs {
             queue.position = Position { cluster: world.genesis, head: world.head };
             queue.changes.extend(world.retired_changes().iter().map(|change| (world.head.events, change.clone())));
         }
+        Ok(())
+    }
+
+    /// Removes the jobs that retired after `position`, which reads all of them. Jobs deleted since then stay deleted.
+    fn rewind(&self, position: Position) -> io::Result<()> {
+        self.write(true)?;
+        let _writing = lock(&self.0.writing);
+        self.change(|database| tables::rewind(database, position))?;
+        lock(&self.0.queue).position = position;
         Ok(())
     }
 

@@ -123,6 +123,22 @@ pub fn write(
     commit(transaction, position)
 }
 
+/// Removes the jobs that retired after `position`, and makes that the database's position.
+pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
+    let (transaction, _) = begin(database, true)?;
+    let mut tables = Tables::open(&transaction)?;
+    let mut later = Vec::new();
+    for entry in tables.jobs.iter().map_err(failure)? {
+        let record: RetiredJob = decode(entry.map_err(failure)?.1.value())?;
+        if record.retired.0 > position.head.events {
+            later.push(record.id.0);
+        }
+    }
+    later.into_iter().try_for_each(|id| tables.remove(id))?;
+    drop(tables);
+    commit(transaction, position)
+}
+
 pub fn export(database: &Database, out: &mut dyn Write) -> io::Result<()> {
     let transaction = database.begin_read().map_err(failure)?;
     out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;

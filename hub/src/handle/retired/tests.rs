@@ -2,8 +2,9 @@
 
 use super::tables::BUCKET_IDS;
 use super::*;
-use forge_event::{EventIndex, JobSubmitted, ProjectId, Timestamp};
+use forge_event::{ClusterRecovered, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, Timestamp};
 use forge_projections::jobs::{Job, JobState};
+use forge_projections::{RULES_VERSION, RecordedBatch};
 
 /// Returns a job that cost `id` micro-credits. Every third one failed, and later ones ended earlier.
 fn job(id: u64, project: u64) -> RetiredChange {
@@ -64,6 +65,24 @@ fn removals_are_visible_at_once_and_leave_nothing_behind() {
     let found: Vec<u64> = (1..=5).filter(|id| jobs.get(JobId(*id)).expect("read").is_some()).collect();
     assert_eq!((found, ids(&jobs, None)), (vec![1, 4, 5], vec![1, 4, 5]));
     assert_eq!(jobs.scan(|reader| reader.classes(Some(ProjectId(8)))).expect("read"), []);
+}
+
+#[test]
+fn recovery_removes_the_jobs_that_retired_in_the_lost_events() {
+    let jobs = RetiredJobs::default();
+    (1..=3).for_each(|id| queue(&jobs, [job(id, 7)]));
+    // The log ends at event 1, and the recovery's batch skips to 99.
+    let mut world = World::default();
+    (world.head.batches, world.head.events) = (1, 1);
+    let before = world.head;
+    let recovered = ClusterRecovered { node: NodeId(1), wall: Timestamp(1), incarnation: EventIndex(100) };
+    let (facts, rules_version) = (vec![recovered.into()], RULES_VERSION);
+    let batch =
+        EventBatch { expected: before, at: Timestamp(1), salt: [0; 32], rules_version, facts, decisions: vec![] };
+    let frame = forge_event::codec::encode_batch(&batch);
+    world.fold(RecordedBatch::new(&batch, &frame), &forge_adapters::Registry).expect("fold");
+    jobs.record(before, &world).expect("record");
+    assert_eq!((ids(&jobs, None), jobs.event_count()), (vec![1], 99));
 }
 
 #[test]
