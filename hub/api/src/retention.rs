@@ -14,7 +14,8 @@ use utoipa::ToSchema;
 
 /// The type of a retention period in a request.
 fn period() -> Type {
-    formats::ttl::<{ *RETENTION_MS.start() }, { *RETENTION_MS.end() }>("a duration between 1s and 36500d")
+    let expected = "a duration between 1s and 36500d";
+    formats::duration_between::<{ *RETENTION_MS.start() }, { *RETENTION_MS.end() }>(expected, "365d")
 }
 
 /// Formats a period in the largest unit that divides it: `30d`, `90m`.

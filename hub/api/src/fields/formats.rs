@@ -71,8 +71,13 @@ pub fn duration() -> Type {
 
 /// The lifetime of a token or URL: a duration between `MIN_MS` and `MAX_MS`.
 pub fn ttl<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str) -> Type {
-    let accepts = |s: &str| text::duration(s).is_ok_and(|ttl| (MIN_MS..=MAX_MS).contains(&ttl.0));
-    format(expected, "15m", json!({"pattern": duration_pattern(MIN_MS..=MAX_MS)}), accepts)
+    duration_between::<MIN_MS, MAX_MS>(expected, "15m")
+}
+
+/// A duration between `MIN_MS` and `MAX_MS`. Errors suggest `example`.
+pub fn duration_between<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str, example: &'static str) -> Type {
+    let accepts = |s: &str| text::duration(s).is_ok_and(|duration| (MIN_MS..=MAX_MS).contains(&duration.0));
+    format(expected, example, json!({"pattern": duration_pattern(MIN_MS..=MAX_MS)}), accepts)
 }
 
 /// A regular expression for the durations in `range_ms`, in the units that lie in that range themselves.
