@@ -247,7 +247,7 @@ const ENROLMENT: &[Column<Enrolment>] = &[
     field!("token", token),
     field!("id", id),
     field!("provider", provider),
-    column("uses", uses_max),
+    column("max uses", uses_max),
     column("expires", expiry),
 ];
 
