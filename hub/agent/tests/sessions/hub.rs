@@ -221,10 +221,11 @@ async fn stalled_result_does_not_delay_others() {
         release.send(()).expect("the agent is waiting");
     }
     hub.succeeded(job).await;
-    let harm = |e: &Event| match e {
-        Event::LeaseRevoked(revoked) => revoked.reason != forge_event::RevokeReason::Raced,
-        _ => matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_) | Event::AgentLost(_)),
-    };
-    assert_eq!(hub.count(harm), 0);
+    // These agents ignore cancellations, so the loser of a race with a speculative attempt still sends its result.
+    let raced = hub.count(|e| matches!(e, Event::LeaseRevoked(e) if e.reason == forge_event::RevokeReason::Raced));
+    assert_eq!(hub.count(|e| matches!(e, Event::LeaseRevoked(_))), raced);
+    assert_eq!(hub.count(|e| matches!(e, Event::LeaseExpired(_) | Event::AgentLost(_))), 0);
+    let rejected = hub.count(|e| matches!(e, Event::ResultRejected(_)));
+    assert!(rejected <= raced, "{rejected} results were rejected, but only {raced} lost a race");
     hub.stop().await;
 }
