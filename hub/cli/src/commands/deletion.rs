@@ -37,10 +37,16 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
         let id = ids::JOB.find(client, name).await?;
         if jobs.iter().all(|job| job.id != id) {
             let job: Body<Job> = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-            // An operator can name any project's job, and its inputs are blobs of that project.
-            client.select_project(&job.project);
             jobs.push(job);
         }
+    }
+    if let Some([one, other]) = jobs.windows(2).find(|pair| pair[0].project != pair[1].project) {
+        let (one, other) = (&one.id, &other.id);
+        return Err(Failure::usage(format!("{one} and {other} belong to different projects; delete them separately")));
+    }
+    // An operator can name any project's job, and its inputs are blobs of that project.
+    if let Some(job) = jobs.first() {
+        client.select_project(&job.project);
     }
     let listed = join(&jobs, ", ", |job| match &job.name {
         Some(name) => format!("{} \"{name}\"", job.id),
