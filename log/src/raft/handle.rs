@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const MEMBERSHIP_DEADLINE: Duration = Duration::from_secs(30);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(120);
 const PURGE_DEADLINE: Duration = Duration::from_secs(30);
 /// Delay between attempts to pass a read barrier.
@@ -227,14 +228,18 @@ impl Core {
         let mut metrics = self.raft.metrics();
         let wanted = metrics.borrow_watched().last_applied.map_or(0, |id| id.index);
         let newest = |metrics: &Metrics| metrics.borrow_watched().snapshot.map(|id| id.index);
-        if newest(&metrics).is_none_or(|index| index < wanted) {
-            self.raft.trigger().snapshot().await.map_err(|_| NotReady::Stopped)?;
-        }
+        let covering = |metrics: &Metrics| newest(metrics).filter(|index| *index >= wanted);
         loop {
-            if let Some(index) = newest(&metrics).filter(|index| *index >= wanted) {
+            if let Some(index) = covering(&metrics) {
                 return Ok(index);
             }
-            metrics.changed().await.map_err(|_| NotReady::Stopped)?;
+            self.raft.trigger().snapshot().await.map_err(|_| NotReady::Stopped)?;
+            // openraft ignores the trigger while it builds an earlier snapshot, and discards a snapshot of no entries.
+            let retry_at = tokio::time::Instant::now() + SNAPSHOT_RETRY_DELAY;
+            while covering(&metrics).is_none() {
+                let Ok(changed) = tokio::time::timeout_at(retry_at, metrics.changed()).await else { break };
+                changed.map_err(|_| NotReady::Stopped)?;
+            }
         }
     }
 
