@@ -126,9 +126,11 @@ async fn abandoned_work_stops_and_frees_its_memory() {
             }
         }
     });
+    let mut endless = Box::pin(endless);
     tokio::select! { biased;
-        outcome = endless => panic!("the work ended by itself: {outcome:?}"),
+        outcome = &mut endless => panic!("the work ended by itself: {outcome:?}"),
         _ = has_started.recv() => assert!(admitted(&budget.queue, lane(2, Class::Check), 100 * MIB).is_none()),
     }
+    drop(endless);
     assert!(budget.queue.admit(lane(2, Class::Check), SHARED_BYTES).await.is_some());
 }
