@@ -8,6 +8,8 @@ use proptest::test_runner::TestRunner;
 
 /// Number of operations to run on each hub before starting a fresh one.
 const OPERATIONS_PER_HUB: usize = 2_000;
+/// Voided payments are rare, so the test continues on up to this many more hubs until it has seen one.
+const EXTRA_HUBS_MAX: usize = 16;
 
 /// Runs a million operations if `FORGE_FULL` is set, which takes several minutes.
 #[test]
@@ -15,7 +17,10 @@ fn ledger_balances_after_any_operation() {
     let count = if std::env::var_os("FORGE_FULL").is_some() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
     let mut random = TestRunner::deterministic();
     let (mut batches, mut voids) = (0, 0);
-    for _ in 0..count / OPERATIONS_PER_HUB {
+    for hub in 0..count / OPERATIONS_PER_HUB + EXTRA_HUBS_MAX {
+        if hub >= count / OPERATIONS_PER_HUB && voids > 0 {
+            break;
+        }
         let mut driver = Driver::new();
         for _ in 0..OPERATIONS_PER_HUB {
             let action = actions().new_tree(&mut random).expect("the strategy should generate an action").current();
