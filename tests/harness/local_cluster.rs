@@ -136,8 +136,11 @@ impl LocalCluster {
 
     /// Recovers a stopped node as a single-node cluster. Returns the IDs of the removed nodes, or the error message.
     pub async fn recover(&self, node: &str, force: bool) -> Result<Vec<String>, String> {
-        let recovered = forge_hub::node::recover::recover(Path::new(self.data_dir(node)), force).await;
-        recovered.map(|r| r.removed.iter().map(ToString::to_string).collect()).map_err(|error| error.to_string())
+        // In this process, a background thread could keep the files locked after the recovery has returned.
+        let mut command = tokio::process::Command::new(&self.cluster.program.path);
+        command.args(["hub", "recover"]).args(force.then_some("--force")).args(["--data", self.data_dir(node)]);
+        let output = command.kill_on_drop(true).output().await.expect("start the recovery");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)))
     }
 
     /// Waits for a node to exit on its own.

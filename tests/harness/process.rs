@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! hub run -o json --data DIR            runs a node; prints {"url"} once REST is up; exits if removed from the cluster
+//! hub recover [--force] --data DIR      recovers a stopped node; prints {"Ok": REMOVED NODES} or {"Err": MESSAGE}
 //! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
 //! Writing `drain` to stdin triggers a graceful shutdown.
@@ -41,6 +42,7 @@ async fn run() -> anyhow::Result<ExitCode> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["hub", "run", "-o", "json", "--data", _] => node(dir).await,
+        ["hub", "recover", ref flags @ .., "--data", _] => recover(dir, flags == ["--force"]).await,
         ["agent", "run", "--slots", slots, "--data", _] => agent(dir, slots.parse().context("--slots")?).await,
         _ => bail!("unknown arguments: {arguments:?}"),
     }
@@ -82,6 +84,13 @@ async fn node(dir: &Path) -> anyhow::Result<ExitCode> {
         std::process::exit(0);
     }
     node.drain().await;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn recover(dir: &Path, force: bool) -> anyhow::Result<ExitCode> {
+    let recovered = forge_hub::node::recover::recover(dir, force).await.map_err(|error| error.to_string());
+    let removed = recovered.map(|recovered| recovered.removed.iter().map(ToString::to_string).collect::<Vec<_>>());
+    println!("{}", json!(removed));
     Ok(ExitCode::SUCCESS)
 }
 
