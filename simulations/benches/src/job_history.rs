@@ -15,8 +15,8 @@ use std::path::Path;
 
 const NODE: NodeId = NodeId(1);
 const EPOCH: Epoch = 1;
-/// The number of jobs that one batch submits.
-const BATCH_JOBS: usize = 500;
+/// The number of jobs that one batch submits. A job's facts take about 400 bytes, and must fit into a batch.
+const BATCH_JOBS: usize = 250;
 /// Enough for the jobs of several batches.
 const SLOTS: u32 = 2048;
 
