@@ -26,10 +26,12 @@ pub enum CloseCode {
     Removed = 9,
     /// The agent is an outdated copy of one that is connected. Retry briefly, in case that session is about to time out.
     Duplicate = 10,
+    /// The agent's capabilities would exceed its provider's limit on agent classes. Back off, then retry.
+    TooManyClasses = 11,
 }
 
 impl CloseCode {
-    pub const ALL: [CloseCode; 11] = [
+    pub const ALL: [CloseCode; 12] = [
         CloseCode::Done,
         CloseCode::Protocol,
         CloseCode::Unknown,
@@ -41,6 +43,7 @@ impl CloseCode {
         CloseCode::ChainFault,
         CloseCode::Removed,
         CloseCode::Duplicate,
+        CloseCode::TooManyClasses,
     ];
 
     /// Returns `None` for an unknown number, which should be treated as [`CloseCode::Unavailable`].
@@ -56,6 +59,9 @@ impl CloseCode {
     pub fn phrase(self) -> &'static str {
         match self {
             CloseCode::Done => "done",
+            CloseCode::TooManyClasses => {
+                "the provider has too many agent classes; match an existing agent's capabilities"
+            }
             CloseCode::Protocol => "protocol violation",
             CloseCode::Unknown => "key not enrolled",
             CloseCode::Superseded => "superseded by a newer session",

@@ -73,6 +73,10 @@ pub(super) async fn join<C: Connection>(
         // The agent has been removed, but this node has not applied that yet.
         Err(CommandError::Rejected(Rejection::AgentUnknown)) => return Err(CloseCode::Removed),
         Err(CommandError::Rejected(Rejection::Invalid(_))) => return Err(CloseCode::Protocol),
+        Err(CommandError::Rejected(Rejection::QuotaExceeded { detail })) => {
+            tracing::warn!(%agent, "rejected an agent: {detail}");
+            return Err(CloseCode::TooManyClasses);
+        }
         // The event may still be committed. If so, the agent's next `agent.joined` supersedes that session.
         Err(_) => return Err(CloseCode::Unavailable),
     };

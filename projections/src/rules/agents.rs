@@ -20,7 +20,12 @@ const FORGOTTEN_MAX: usize = 1024;
 pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
     let id = AgentId::from_event(world.batch.index);
     world.verification.trust_mut().enrol(id, e.anchor);
-    world.scheduler.workers_mut().enrol(id, world.verification.trust()[id].lease_limit(), world.batch.index);
+    world.scheduler.workers_mut().enrol(
+        id,
+        e.provider,
+        world.verification.trust()[id].lease_limit(),
+        world.batch.index,
+    );
     restart_absence(world, id);
 }
 

@@ -4,6 +4,7 @@
 use crate::collections::{CowMap, Interner};
 use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
+use crate::rejection::{Admitted, Rejection, ensure};
 use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -11,6 +12,8 @@ use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+/// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
+const PROVIDER_CLASSES_MAX: usize = 256;
 /// A window grows no further than this, unless the agent's slots call for more.
 const WINDOW_MAX: u32 = 128;
 /// Maximum number of agents per class that are considered for being kept free for a shard.
@@ -105,6 +108,7 @@ pub struct Worker {
     pub freed_by: EventIndex,
     /// The oldest and the newest job of which it has had a lease.
     pub(super) jobs: Option<(JobId, JobId)>,
+    provider: ProviderId,
     /// The class of its last session, or `None` before the first.
     class: Option<u32>,
     is_connected: bool,
@@ -260,6 +264,8 @@ impl Worker {
 pub struct Workers {
     workers: CowMap<AgentId, Worker>,
     classes: Interner<AgentClass>,
+    /// The number of each provider's agents in each class.
+    provider_classes: CowMap<(ProviderId, u32), u32>,
     /// Agents with room, by class and rank. One with GPUs in use is listed under the class that has only its free GPUs,
     /// so that no search has to skip agents whose GPUs are taken.
     ready: CowMap<(u32, Rank), ()>,
@@ -269,7 +275,7 @@ pub struct Workers {
     in_grace: CowMap<AgentId, ()>,
 }
 
-impl_root!(Workers { workers, ready, in_grace; classes, ready_counts });
+impl_root!(Workers { workers, provider_classes, ready, in_grace; classes, ready_counts });
 
 impl Index<AgentId> for Workers {
     type Output = Worker;
@@ -378,18 +384,39 @@ impl Workers {
         self.in_grace.keys().copied()
     }
 
-    pub(crate) fn enrol(&mut self, id: AgentId, lease_limit: u32, index: EventIndex) {
-        self.workers
-            .insert(id, Worker { reliability_permille: 1000, freed_by: index, lease_limit, ..Worker::default() });
+    pub(crate) fn enrol(&mut self, id: AgentId, provider: ProviderId, lease_limit: u32, index: EventIndex) {
+        let worker = Worker { reliability_permille: 1000, freed_by: index, provider, lease_limit, ..Worker::default() };
+        self.workers.insert(id, worker);
+    }
+
+    /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
+    pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
+        let (Worker { provider, class: old, .. }, new) = (&self[e.agent], AgentClass::of(&e.capabilities));
+        let remaining = self.provider_classes.of(*provider).filter(|(class, n)| (Some(**class), **n) != (*old, 1));
+        let other_count = remaining.filter(|(class, _)| self.classes[**class] != new).count();
+        ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
+            detail: alloc::format!("provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes"),
+        })
+    }
+
+    /// Takes an agent out of the class of its last session.
+    fn leave_class(&mut self, id: AgentId) {
+        let Worker { provider, class: Some(class), .. } = self[id] else { return };
+        self.classes.release(class);
+        let count = self.provider_classes.get_or_default((provider, class));
+        *count -= 1;
+        if *count == 0 {
+            self.provider_classes.remove(&(provider, class));
+        }
     }
 
     pub(super) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
         self.disconnect(e.agent);
         let class = self.classes.acquire(AgentClass::of(&e.capabilities));
         self.ready_counts.resize(self.classes.len() as usize, 0);
-        if let Some(old) = self[e.agent].class {
-            self.classes.release(old);
-        }
+        self.leave_class(e.agent);
+        let provider = self[e.agent].provider;
+        *self.provider_classes.get_or_default((provider, class)) += 1;
         self.update(e.agent, |worker| {
             (worker.class, worker.is_connected, worker.is_draining, worker.freed_by) =
                 (Some(class), true, false, index);
@@ -403,11 +430,9 @@ impl Workers {
     }
 
     pub(super) fn forget(&mut self, id: AgentId) {
+        self.leave_class(id);
         let worker = self.workers.remove(&id).expect("every enrolled agent has a worker");
         assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
-        if let Some(class) = worker.class {
-            self.classes.release(class);
-        }
     }
 
     pub(crate) fn set_draining(&mut self, id: AgentId, is_draining: bool) {

@@ -205,3 +205,35 @@ fn agent_that_returns_with_fewer_slots_loses_its_leases() {
     fixture.hub.batch(vec![joined]).unwrap();
     assert_eq!(fixture.hub.leases(agent), []);
 }
+
+#[test]
+fn agent_classes_are_limited_for_each_provider() {
+    let mut hub = Hub::new();
+    let (full, other) = (hub.provider(), hub.provider());
+    let (digest, expires_at) =
+        (|number: u64| Digest::of(format!("{number}").as_bytes()), hub.now.after(DurationMs(60_000)));
+    let token = |number| hub.api_fact(EnrolmentCreated::single_use(full, false, expires_at, digest(number)));
+    let tokens = (0..257).map(token).collect();
+    let first = hub.batch(tokens).unwrap().0;
+    let enrolled = |number: u64| AgentEnrolled {
+        provider: full,
+        anchor: false,
+        public_key: digest(number).0,
+        enrolment: EventIndex(first + number),
+    };
+    let first = hub.batch((0..257).map(|number| enrolled(number).into()).collect()).unwrap().0;
+    let agents: Vec<AgentId> = (first..first + 257).map(AgentId).collect();
+    let outsider = hub.untrusted_agent(other);
+    let joined = |hub: &Hub, agent, region: usize| {
+        hub.joined(agent, NodeId(1), 1, Capabilities { region: region.to_string(), ..Hub::capabilities() })
+    };
+    hub.batch((0..256).map(|number| joined(&hub, agents[number], number)).collect()).unwrap();
+    let mut join = |agent, region| hub.batch(vec![joined(&hub, agent, region)]).map(drop).map_err(|e| e.to_string());
+    let rejected = Err(format!("provider {full} already has 256 agent classes"));
+    assert_eq!(join(agents[256], 256), rejected);
+    assert_eq!(join(outsider, 256), Ok(()));
+    assert_eq!(join(agents[256], 0), Ok(()), "the class exists");
+    assert_eq!(join(agents[0], 256), rejected, "its old class would remain");
+    assert_eq!(join(agents[1], 256), Ok(()), "its old class disappears");
+    assert_eq!(join(agents[0], 1), rejected);
+}
