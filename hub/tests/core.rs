@@ -205,7 +205,8 @@ async fn search_skips_segments_without_a_match() {
     give_credits(hub).await;
     let name = |n: u64| ProviderCreated { name: format!("v{n}") };
     let id = JobId::from_event(fact(hub, by(None, "j"), job(1)).await.expect("submit job"));
-    for n in 0..60 {
+    let provider = ProviderId::from_event(fact(hub, by(None, "v"), name(0)).await.expect("create provider"));
+    for n in 1..60 {
         fact(hub, by(None, "v"), name(n)).await.expect("create provider");
     }
     fact(hub, by(None, "c"), JobCancelRequested { job: id, reason: None }).await.expect("cancel job");
@@ -242,6 +243,8 @@ async fn search_skips_segments_without_a_match() {
     let behind = hub.log().segments(EventIndex(0)).last().map_or(0, |last| last.last().0) + 1;
     let elsewhere = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("agent.lost")]);
     assert_eq!(history.event_ranges(EventIndex(0), elsewhere).collect::<Vec<_>>(), [behind..=u64::MAX]);
+    let of_provider = Search::default().and([IndexKey::Provider(provider)]);
+    assert_eq!(history.event_ranges(EventIndex(0), of_provider).count(), 2, "its creation, and the unsealed tail");
     let one_of = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("job.submitted")]);
     assert_eq!(
         history.event_ranges(EventIndex(0), one_of).count(),

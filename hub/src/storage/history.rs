@@ -31,6 +31,8 @@ const WORK: Duration = Duration::from_millis(2);
 pub enum IndexKey {
     Job(JobId),
     Project(ProjectId),
+    /// The provider whose keys may see the event.
+    Provider(ProviderId),
     /// The event's subject, unless it is a job.
     Subject(String),
     Type(&'static str),
@@ -42,6 +44,7 @@ impl fmt::Display for IndexKey {
         match self {
             IndexKey::Job(job) => write!(f, "job {job}"),
             IndexKey::Project(project) => write!(f, "project {project}"),
+            IndexKey::Provider(provider) => write!(f, "provider {provider}"),
             IndexKey::Subject(subject) => write!(f, "subject {subject}"),
             IndexKey::Type(name) => write!(f, "type {name}"),
         }
@@ -250,4 +253,5 @@ fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::Wor
         None => subject_of(index, event).is_some_and(|subject| keys.insert(IndexKey::Subject(subject))),
     };
     keys.extend(world.project_of(index, event).map(IndexKey::Project));
+    keys.extend(world.provider_of(index, event).map(IndexKey::Provider));
 }

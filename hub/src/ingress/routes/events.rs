@@ -108,6 +108,11 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
     let (after, pruned) = first_after(&request, after(&request)?, start)?;
     let as_of_index = view.index();
+    // A provider's events are sparse, but can be in every segment, so the index may not narrow the search.
+    let _permit = match filter.provider {
+        Some(_) => Some(request.rest.permit_long_read(request.tenant).await),
+        None => None,
+    };
     let (data, last) = match paging.descending {
         false => {
             let after = paging.after.map_or(after, EventIndex);

@@ -129,7 +129,12 @@ impl EventFilter {
     /// Converts the filter to a history index query, which skips segments without matching events.
     fn search(&self) -> Search {
         let subject = self.subject.clone().map(IndexKey::Subject);
-        let terms = [self.job.map(IndexKey::Job), self.project.map(IndexKey::Project), subject];
+        let terms = [
+            self.job.map(IndexKey::Job),
+            self.project.map(IndexKey::Project),
+            self.provider.map(IndexKey::Provider),
+            subject,
+        ];
         let search = terms.into_iter().flatten().fold(Search::default(), |search, term| search.and([term]));
         match &self.types {
             Some(types) => {
