@@ -37,13 +37,15 @@ pub struct Session {
     pub joined: EventIndex,
 }
 
-/// An operator's order to give an agent no new work. Unlike a shutdown, it outlasts the session.
+/// An order to give an agent no new work. Unlike a shutdown, it outlasts the session.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Drain {
     /// The `agent.drained` event.
     pub index: EventIndex,
     pub at: Timestamp,
     pub reason: Option<String>,
+    /// Whether a provider key set it. Otherwise only an operator can replace or lift it.
+    pub is_by_provider: bool,
 }
 
 /// The end of an agent's last session.
@@ -274,7 +276,8 @@ impl Agents {
         })
     }
 
-    /// Applies an event about providers, enrolment or sessions. Sessions end through [`Agents::disconnect`].
+    /// Applies an event about providers, enrolment or sessions. Sessions end through [`Agents::disconnect`], and
+    /// drains start through [`Agents::drain`].
     pub(crate) fn apply(&mut self, event: &Event, Now { index, at }: Now) {
         match event {
             Event::ProviderCreated(e) => drop(self.providers.insert(ProviderId::from_event(index), e.clone())),
@@ -311,10 +314,13 @@ impl Agents {
                 let session = self.agent_mut(e.agent).session.as_mut().expect("admitted with a session");
                 (session.draining, session.is_shutting_down) = (true, true);
             }
-            Event::AgentDrained(e) => self.set_drain(e.agent, Some(Drain { index, at, reason: e.reason.clone() })),
             Event::AgentUndrained(e) => self.set_drain(e.agent, None),
             other => unreachable!("{} is not an event about agents", other.name()),
         }
+    }
+
+    pub(crate) fn drain(&mut self, e: &AgentDrained, is_by_provider: bool, Now { index, at }: Now) {
+        self.set_drain(e.agent, Some(Drain { index, at, reason: e.reason.clone(), is_by_provider }));
     }
 
     pub(crate) fn disconnect(&mut self, id: AgentId, lost: Lost) {

@@ -70,9 +70,12 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             scheduling::crashes::reported(world, e);
             world.cluster.mark_reachable(e.node);
         }
-        Event::AgentDraining(AgentDraining { agent, .. })
-        | Event::AgentDrained(AgentDrained { agent, .. })
-        | Event::AgentUndrained(AgentUndrained { agent }) => {
+        Event::AgentDrained(e) => {
+            let key = by.and_then(|by| world.tenants.key(by.key?));
+            world.agents.drain(e, key.is_some_and(|key| key.provider.is_some()), now);
+            agents::availability_changed(world, e.agent);
+        }
+        Event::AgentDraining(AgentDraining { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
             world.agents.apply(event, now);
             agents::availability_changed(world, *agent);
         }

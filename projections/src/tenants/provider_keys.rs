@@ -12,8 +12,6 @@ const TOKENS_MAX: u32 = 10_000;
 /// Whatever belongs to another provider is reported as not found.
 pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agents: &Agents) -> Admitted {
     let own_provider = |id: ProviderId| ensure(id == provider, || Rejection::not_found(id));
-    let own_agent =
-        |id: AgentId| ensure(agents.get(id).is_some_and(|a| a.provider == provider), || Rejection::not_found(id));
     match event {
         Event::EnrolmentCreated(e) if !e.anchor => {
             own_provider(e.provider)?;
@@ -31,7 +29,13 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agent
             ensure(is_own, || Rejection::not_found(alloc::format!("enrolment token {}", e.enrolment)))
         }
         Event::AgentDrained(AgentDrained { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
-            own_agent(*agent)
+            let own = agents.get(*agent).filter(|own| own.provider == provider);
+            let own = own.ok_or_else(|| Rejection::not_found(*agent))?;
+            // Every provider's spot checks depend on the anchors.
+            ensure(!own.anchor, || Rejection::Forbidden { scope })?;
+            ensure(own.drain.as_ref().is_none_or(|drain| drain.is_by_provider), || {
+                Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")
+            })
         }
         Event::PayoutRequested(e) => own_provider(e.provider),
         _ => Err(Rejection::Forbidden { scope }),

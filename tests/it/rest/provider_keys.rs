@@ -67,6 +67,23 @@ async fn provider_key_manages_only_its_own_agents_and_tokens() {
 }
 
 #[tokio::test]
+async fn provider_key_cannot_override_an_operator_or_drain_an_anchor() {
+    let mut cluster = LocalCluster::start().await;
+    let (admin, own) = (cluster.client(), owner(&mut cluster).await);
+    let token = admin.post("/v1/agents/enrolments", json!({"provider": own.id, "anchor": true})).await.is(201);
+    let anchor = cluster.enrol(&token.text("token")).await.0.expect("the hub enrols the agent").agent;
+    own.client.post(&format!("/v1/agents/{anchor}/drain"), json!({})).await.is(403);
+
+    let path = |verb: &str| format!("/v1/agents/{}/{verb}", own.agent);
+    own.client.post(&path("drain"), json!({})).await.is(200);
+    admin.post(&path("drain"), json!({})).await.is(200);
+    for verb in ["drain", "undrain"] {
+        own.client.post(&path(verb), json!({})).await.is(409);
+    }
+    admin.post(&path("undrain"), json!({})).await.is(200);
+}
+
+#[tokio::test]
 async fn provider_key_sees_nothing_of_projects() {
     let mut cluster = LocalCluster::start().await;
     let (admin, own) = (cluster.client(), owner(&mut cluster).await);

@@ -138,7 +138,7 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
 /// Drains an agent.
 ///
 /// The agent finishes its current shards and receives no new ones until the drain is lifted, even if it restarts. An
-/// offline agent can be drained too.
+/// offline agent can be drained too. A provider key cannot drain an anchor, or replace an operator's drain.
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -151,7 +151,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 
 /// Lifts the drain of an agent.
 ///
-/// The agent receives shards again, unless it is shutting down.
+/// The agent receives shards again, unless it is shutting down. A provider key cannot lift an operator's drain.
 #[utoipa::path(post, path = "/v1/agents/{id}/undrain", operation_id = "undrainAgent", tag = "agents",
     params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
