@@ -7,10 +7,15 @@ use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::{RetiredChange, World};
 use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use forge_event::*;
 
 /// The shortest and the longest retention period.
 pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
+
+/// Maximum number of jobs that are named as the reason why a blob cannot be deleted.
+const HOLDERS_NAMED_MAX: usize = 10;
 
 impl World {
     /// Returns how long a project's finished jobs and unused uploads are kept, or `None` for no limit.
@@ -58,12 +63,28 @@ pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDele
     let (blobs, action) = (world.tenants.blobs(), "delete the blob");
     let blob = blobs.visible(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
     check_requested_or_expired(world, by, e.project, blob.used_at, at)?;
-    let reason = match blobs.holders(e.project, &e.digest).next() {
-        None => return check_manifests_read(world, e.project, action),
-        Some(job) if world.jobs.open(job).is_some() => format!("job {job} is using it; wait for the job or cancel it"),
-        Some(job) => format!("it is an output of job {job}; delete that job first"),
+    let reasons = describe_holders(world, blobs.holders(e.project, &e.digest));
+    ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))?;
+    check_manifests_read(world, e.project, action)
+}
+
+/// Says which jobs hold a blob, and what releases it.
+fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> Vec<String> {
+    let (open, finished): (Vec<JobId>, Vec<JobId>) =
+        holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.open(*job).is_some());
+    let list = |jobs: &[JobId]| jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ");
+    let used = match &open[..] {
+        [] => None,
+        [job] => Some(format!("job {job} is using it; wait for the job or cancel it")),
+        jobs => Some(format!("jobs {} are using it; wait for them or cancel them", list(jobs))),
     };
-    Err(Rejection::invalid_transition(action, reason))
+    let produced = match &finished[..] {
+        [] => None,
+        [job] => Some(format!("it is an output of job {job}; delete that job first")),
+        jobs => Some(format!("it is an output of jobs {}; delete those jobs first", list(jobs))),
+    };
+    let more = holders.next().map(|_| "more jobs hold it than are named here".into());
+    [used, produced, more].into_iter().flatten().collect()
 }
 
 pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) -> Admitted {
