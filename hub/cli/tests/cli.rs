@@ -4,6 +4,8 @@
 mod backup;
 #[path = "cli/daemon.rs"]
 mod daemon;
+#[path = "cli/deletion.rs"]
+mod deletion;
 #[path = "cli/fleet.rs"]
 mod fleet;
 

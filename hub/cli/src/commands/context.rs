@@ -81,7 +81,15 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             let absolute = |path: &String| std::path::absolute(path).unwrap_or_else(|_| path.into());
             let ca = global.ca.as_ref().filter(|c| !c.is_empty()).map(absolute);
             let (urls, key) = (global.url.clone(), global.key.clone());
+            let replaced = contexts.contexts.get(&name).filter(|old| (&old.urls, &old.key) != (&urls, &key));
+            let replaced = replaced.map(|old| format!("context {name} ({}) and its key", old.urls.join(", ")));
+            if let Some(replaced) = &replaced {
+                confirm(global.yes, &format!("Replace {replaced}"))?;
+            }
             Contexts::save_context(&name, Context { urls, key, project, ca, ..Context::default() })?;
+            if let Some(replaced) = replaced {
+                output::err(&format!("replaced {replaced}"));
+            }
         }
         Verb::Remove { name } => {
             contexts.named(&name)?;

@@ -1,6 +1,6 @@
 //! `forge job delete`, `forge project delete` and `forge project retention`.
 
-use super::{CommandResult, Session, confirm};
+use super::{CommandResult, Session, confirm, input_files};
 use crate::body::Body;
 use crate::client::Request;
 use crate::fail::{CONFLICT, Failure, NOT_FOUND};
@@ -52,21 +52,27 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
         Some(name) => format!("{} \"{name}\"", job.id),
         None => job.id.clone(),
     });
-    let files = if with_inputs { "results, outputs and inputs" } else { "results and outputs" };
+    let named = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
+    let mut inputs: BTreeSet<String> = named.clone().map(|input| input.digest.clone()).collect();
+    let mut files = "results and outputs".to_string();
+    if with_inputs {
+        for input in named {
+            inputs.extend(input_files::listed_in(session, input).await?);
+        }
+        files = format!("results, outputs and {}", counted(inputs.len() as u64, "input file"));
+    }
     confirm(session.global.yes, &format!("Delete {listed}, including {files}"))?;
     for job in &jobs {
         delete(session, "jobs", &job.id).await?;
     }
-    let inputs = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
-    let inputs: BTreeSet<&str> = inputs.map(|input| input.digest.as_str()).collect();
     if !with_inputs && !inputs.is_empty() {
         output::hint(format, "the input files were kept; `forge blob list --unused` shows those that no job holds");
         return Ok(0);
     }
-    for digest in inputs {
+    for digest in &inputs {
         match delete(session, "blobs", digest).await {
             Err(failure) if failure.exit == CONFLICT => output::hint(format, &format!("kept {digest}: a job holds it")),
-            // It was an output of one of the jobs.
+            // It was an output of one of the jobs, or a manifest lists a file that is already gone.
             Err(failure) if failure.exit == NOT_FOUND => {}
             done => done?,
         }

@@ -1,9 +1,12 @@
 //! Uploads the files that a spec names with `@`: one file, a directory or a pattern.
 
 use super::{Session, blob};
+use crate::client::Request;
 use crate::fail::Failure;
 use crate::spec_arguments;
+use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
 use forge_adapters::fields::{Kind, Type};
+use forge_api::file::InputFile;
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::Value;
@@ -57,6 +60,18 @@ fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Di
         writeln!(manifest, "{} {name}", digests[file])?;
     }
     std::fs::write(path, manifest)
+}
+
+/// Returns the digests that a job's input lists, if it is a manifest that still exists.
+pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
+    if input.field != MANIFEST || input.bytes.is_none_or(|bytes| bytes > MANIFEST_BYTES_MAX) {
+        return Ok(Vec::new());
+    }
+    let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
+    let text = String::from_utf8_lossy(&manifest);
+    let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());
+    // Any other line made the job fail, and names no file.
+    Ok(first_words.filter_map(|word| word.parse::<Digest>().ok()).map(|digest| digest.to_string()).collect())
 }
 
 fn file_of(value: &Value) -> Option<&Path> {

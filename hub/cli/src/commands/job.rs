@@ -165,7 +165,7 @@ pub enum Verb {
         /// Job IDs, name prefixes, or `last`
         #[arg(required = true)]
         ids: Vec<String>,
-        /// Also delete the files that their specs name, unless another job holds them
+        /// Also delete the files that their specs or manifests name, unless another job holds them
         #[arg(long)]
         inputs: bool,
     },

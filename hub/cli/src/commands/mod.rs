@@ -161,6 +161,9 @@ pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     }
     match matches!(&*output::prompt(&format!("{what}? This cannot be undone. [y/N]")), "y" | "Y" | "yes") {
         true => Ok(()),
-        false => Err(Failure::usage("aborted")),
+        false => {
+            output::err("Aborted; nothing was changed.");
+            Err(Failure::silent(OTHER))
+        }
     }
 }
