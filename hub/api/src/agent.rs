@@ -215,6 +215,11 @@ impl Agent {
         self.node.as_ref().map(|_| format!("{}%", self.load_permille / 10))
     }
 
+    /// Formats the round-trip time, or returns `None` if the agent is offline.
+    pub fn rtt(&self) -> Option<String> {
+        self.node.as_ref().map(|_| format!("{:.1} ms", self.rtt_ms))
+    }
+
     /// Lists the kinds of job that the agent accepts.
     pub fn accepted_kinds(&self) -> String {
         if self.kinds.is_empty() { "all".into() } else { self.kinds.join(", ") }

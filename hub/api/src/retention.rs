@@ -19,7 +19,7 @@ fn period() -> Type {
 }
 
 /// Formats a period in the largest unit that divides it: `30d`, `90m`.
-fn show_period(period: DurationMs) -> String {
+pub fn show_period(period: DurationMs) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
     let (unit, ms) = units.into_iter().find(|(_, ms)| period.0.is_multiple_of(*ms)).unwrap_or(("ms", 1));
     format!("{}{unit}", period.0 / ms)

@@ -5,6 +5,7 @@
 //! log.
 
 use forge_api::change::{TRACEPARENT, trace_and_span};
+use forge_api::retention::show_period;
 use forge_event::*;
 use forge_log::CommittedBatch;
 use forge_projections::World;
@@ -86,7 +87,8 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             line!(info, index, "project changed", project = %e.project, name = e.name, weight = e.weight, key);
         }
         Event::ProjectRetentionSet(e) => {
-            line!(info, index, "retention period set", project = %e.project, period_ms = e.period.map(|period| period.0), key);
+            let period = e.period.map_or("none".into(), show_period);
+            line!(info, index, "retention period set", project = %e.project, period, key);
         }
         Event::ProjectDeleted(e) => {
             line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
@@ -122,7 +124,7 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         }
         Event::RetentionChanged(e) => {
             let retire_after_ms = e.retire_after.map(|delay| delay.0);
-            let period = e.period.map(|period| period.map_or("none".into(), |period| format!("{}ms", period.0)));
+            let period = e.period.map(|period| period.map_or("none".into(), show_period));
             line!(info, index, "retention settings changed", retire_after_ms, period, key);
         }
         Event::AgentKeyReplaced(e) => line!(warn, index, "agent key replaced", agent = %e.agent),

@@ -155,7 +155,7 @@ fn machine(agent: &Agent) -> Markup {
         .add("Job kinds", agent.accepted_kinds())
         .add_if_some("Load", agent.load())
         .add_if_some("Node", agent.node.as_ref())
-        .add("RTT", format!("{:.1} ms", agent.rtt_ms))
+        .add_if_some("RTT", agent.rtt())
         .section("machine", "Machine")
 }
 

@@ -242,7 +242,7 @@ fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>)
             td class="num hide-md" { (grouped(agent.accepted)) }
             td class="num hide-md" { (slowdown(agent)) }
             td class="num hide-md" { (failure_rate(agent)) }
-            td class="num hide-md" { (format!("{:.1} ms", agent.rtt_ms)) }
+            td class="num hide-md" { (agent.rtt().unwrap_or_else(|| MISSING.into())) }
         }
     }
 }

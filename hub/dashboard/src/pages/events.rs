@@ -4,7 +4,7 @@ use crate::components::{self, capitalize, label};
 use crate::session::Session;
 use forge_api::event::{CloudEvent, EventData};
 use forge_api::readable::{counted, credits, grouped, value};
-use forge_event::{Role, Runs, TrustReason};
+use forge_event::{AbandonReason, Role, Runs, TrustReason};
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -87,7 +87,11 @@ fn details(data: EventData) -> Option<String> {
         ResultsSigned { upto, .. } => format!("Results signed up to position {}", grouped(upto)),
         SpotCheckChosen { shards, agent, .. } => format!("{} from {agent} selected for a spot check", results(&shards)),
         SpotCheckAbandoned { shards, reason, .. } => {
-            format!("{} skipped: {}", counted(shards.count(), "spot check"), reason.name())
+            let reason = match reason {
+                AbandonReason::NoAgent => "no eligible agent",
+                AbandonReason::Unanswered => "no agent returned a result",
+            };
+            format!("{} skipped: {reason}", counted(shards.count(), "spot check"))
         }
 
         CreditsIssued { amount, reference, .. } => {
