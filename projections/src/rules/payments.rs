@@ -145,6 +145,10 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
     let confirmations = reputation.independent_count + u64::from(world.verification.spot_checks().count_of(agent));
     let (is_frozen, now) = (reputation.is_holdback_frozen(), world.now());
     world.ledger.hold_back(agent, accrual, count, confirmations, is_frozen, now);
+    // A signature can arrive after its session has ended, and the agent must outlast the holdback.
+    if world.agents[agent].session.is_none() {
+        super::agents::restart_absence(world, agent);
+    }
 }
 
 /// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and rate.

@@ -25,6 +25,7 @@ impl Runner {
                 self.hub.exported = exported;
                 self.record_decisions();
             }
+            ["skip", time] => self.hub.now = self.hub.now.after(DurationMs(milliseconds(time))),
             ["create", "project", name] => {
                 let quota = command.options.get("quota").map(|q| credits(q));
                 let id = self.hub.project(command.number("weight", 1) as u16, quota);
