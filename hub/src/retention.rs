@@ -52,7 +52,11 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
     }
     let world = hub.read(World::clone);
     let now = hub.clock().now().max(world.at);
-    let cutoff = |project| Some((project, Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?)));
+    let cutoff = |project| {
+        let cutoff = Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?);
+        // Nothing expires during the first period after a restore or recovery.
+        world.has_expired(project, cutoff, now).then_some((project, cutoff))
+    };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
     if cutoffs.is_empty() {
         return Ok(0);

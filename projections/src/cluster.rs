@@ -72,6 +72,7 @@ pub struct Cluster {
     /// Keyed by the digest of the token.
     invites: CowMap<Digest, Invite>,
     leader: Option<Leader>,
+    recovered_at: Timestamp,
     incarnation: EventIndex,
     /// Sum of all extensions of [`Deadline`]s.
     extension_ms: u64,
@@ -79,7 +80,7 @@ pub struct Cluster {
     rooted_upto: EventIndex,
 }
 
-impl_root!(Cluster { nodes, invites; pruned, leader, incarnation, extension_ms, rooted_upto });
+impl_root!(Cluster { nodes, invites; pruned, leader, recovered_at, incarnation, extension_ms, rooted_upto });
 
 impl Cluster {
     /// Returns a node, even a removed one.
@@ -118,6 +119,11 @@ impl Cluster {
     /// Returns the index at which the log resumed after the latest recovery or restore, or 0 if there was none.
     pub fn incarnation(&self) -> EventIndex {
         self.incarnation
+    }
+
+    /// Returns when the cluster was last restored or recovered, or the epoch if it never was.
+    pub fn recovered_at(&self) -> Timestamp {
+        self.recovered_at
     }
 
     /// Returns the last event that a majority of `voters` has archived.
@@ -225,7 +231,7 @@ impl Cluster {
             Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
             Event::NodeLost(e) => self.node_mut(e.node).lost = Some(index),
             Event::ClusterRecovered(e) => {
-                self.incarnation = e.incarnation;
+                (self.incarnation, self.recovered_at) = (e.incarnation, e.wall);
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
                 others.into_iter().for_each(|id| self.node_mut(id).removed = true);
             }

@@ -104,7 +104,7 @@ impl Blob {
         let blobs = world.tenants.blobs();
         let blob = blobs.visible(project, digest)?;
         let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
-        let period = world.retention_of(project).filter(|_| jobs.is_empty());
+        let expiry = world.expiry_of(project, blob.used_at).filter(|_| jobs.is_empty());
         Some(Blob {
             digest: digest.to_string(),
             bytes: blob.bytes,
@@ -113,7 +113,7 @@ impl Blob {
             uploaded: blob.is_uploaded,
             jobs,
             last_used_at: blob.used_at.to_string(),
-            expires_at: period.map(|period| blob.used_at.after(period).to_string()),
+            expires_at: expiry.map(|expiry| expiry.to_string()),
         })
     }
 }

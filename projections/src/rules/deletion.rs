@@ -26,8 +26,18 @@ impl World {
         project.retention.into_iter().chain(self.tenants.cluster_retention()).min()
     }
 
-    fn has_expired(&self, project: ProjectId, since: Timestamp, at: Timestamp) -> bool {
-        self.retention_of(project).is_some_and(|period| since.after(period) <= at)
+    /// Returns when a job that ended, or an upload that was last used, at `since` expires, or `None` for never.
+    ///
+    /// A restore or recovery starts every period again, so that it does not delete what it has just brought back.
+    pub fn expiry_of(&self, project: ProjectId, since: Timestamp) -> Option<Timestamp> {
+        let is_deleted = self.tenants.project(project).is_none();
+        let start = if is_deleted { since } else { since.max(self.cluster.recovered_at()) };
+        self.retention_of(project).map(|period| start.after(period))
+    }
+
+    /// Returns whether the time that [`World::expiry_of`] gives has come by `at`.
+    pub fn has_expired(&self, project: ProjectId, since: Timestamp, at: Timestamp) -> bool {
+        self.expiry_of(project, since).is_some_and(|expiry| expiry <= at)
     }
 }
 

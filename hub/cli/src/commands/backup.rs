@@ -60,6 +60,7 @@ Examples:
     /// Create the first node of a new incarnation of the cluster from a backup
     #[command(after_help = "\
 Everything that happened after the backup is lost. Stop the old nodes first, unless this is only a drill.
+Retention periods start again, so no job or upload expires until a full period after the restore.
 
 Examples:
   forge backup restore backups --data DIR --listen 0.0.0.0:7400 --advertise hub4.example.org
@@ -229,6 +230,7 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
         ("restored as", format!("{} in {}; anything after the backup is lost", restored.node, data.display())),
         ("removed", output::text(&removed)),
         ("next event", restored.incarnation.to_string()),
+        ("retention", "any periods start again now, so nothing expires until a full period has passed".into()),
     ];
     lines.extend((restored.objects_missing > 0).then(|| ("missing objects", restored.objects_missing.to_string())));
     report(global, &backup, fields, &lines)?;
