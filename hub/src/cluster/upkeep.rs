@@ -11,6 +11,7 @@ use forge_event::*;
 use forge_log::{Health, Log, PeerStatus, Status};
 use forge_projections::Command;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -23,7 +24,7 @@ const NODE_LOST_MS: u64 = 3_000;
 const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Free disk space required of the next leader. Well above the threshold at which writes are rejected.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// Retry interval for transferring leadership away from a full disk.
+/// Retry interval for transferring leadership away from a node that cannot accept writes.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(peers: Peers, metrics: Arc<Metrics>) {
@@ -47,6 +48,22 @@ async fn step_down_when_disk_full(peers: &Peers) {
         }
         tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
     }
+}
+
+/// Passes leadership on to another voter whenever this node has it. For a node that cannot accept writes yet.
+pub async fn decline_leadership(log: &dyn Log) -> Infallible {
+    let mut role = log.role();
+    // An error means the log has shut down.
+    while role.wait_for(|role| role.leads().is_some()).await.is_ok() {
+        if let Some(next) = voters::successor(&log.status(), |_| true) {
+            match log.transfer(next).await {
+                Ok(()) => info!(to = %next, "this node is still starting; transferring leadership"),
+                Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
+            }
+        }
+        tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
+    }
+    std::future::pending().await
 }
 
 async fn maintain(peers: &Peers, metrics: &Metrics) {

@@ -27,7 +27,7 @@ use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::{Peers, Refusal};
-use crate::cluster::{removal, voters};
+use crate::cluster::{removal, upkeep, voters};
 use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
@@ -374,7 +374,12 @@ async fn open(
     let (log, inbox) = opened.map_err(|source| NodeError::Log { dir: dir.clone(), source })?;
     let log: Arc<dyn Log> = log;
     directory.set_log(&log);
-    if let Err(error) = committed.rebuild_retired(&*log).await {
+    // Raft is already running, and a leader without a sequencer would stall every write.
+    let rebuilt = tokio::select! { biased;
+        rebuilt = committed.rebuild_retired(&*log) => rebuilt,
+        never = upkeep::decline_leadership(&*log) => match never {},
+    };
+    if let Err(error) = rebuilt {
         log.shutdown().await;
         return Err(NodeError::Retired(error));
     }
