@@ -28,6 +28,8 @@ const SNAPSHOT_FILE: &str = "snapshot";
 const PROJECTION_FILE: &str = "projection";
 /// A [`Header`], then Raft entries. Each is preceded by its length as a little-endian `u64`.
 const ENTRIES_FILE: &str = "entries";
+/// The names of the files that a backup of the log can have.
+pub const BACKUP_FILES: [&str; 3] = [SNAPSHOT_FILE, PROJECTION_FILE, ENTRIES_FILE];
 /// A restore appends this much at a time.
 const APPEND_BYTES: usize = 1 << 20;
 /// How often a backup tries to catch the state between two batches, and the pause after each attempt.

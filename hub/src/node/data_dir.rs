@@ -36,8 +36,6 @@ const REQUIRED_FILES: [(&str, &str); 5] = [
     ("log/raft.redb", "it holds the Raft log, including every write this node has acknowledged"),
     ("log/raft.journal", "it holds the most recent log entries"),
 ];
-/// The files that a backup copies as they are.
-pub(super) const BACKUP_FILES: [&str; 4] = ["node.toml", IDENTITY_FILE, CA_FILE, CA_KEY_FILE];
 const SECRETS: [&str; 4] = [IDENTITY_FILE, CA_KEY_FILE, ADMIN_KEY_FILE, "node.toml"];
 
 #[derive(Debug, thiserror::Error)]

@@ -136,6 +136,13 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
     home.run(&["backup", "verify", &complete]).with(9).and_error(object.rsplit('/').next().expect("a file name"));
     fs::write(format!("{complete}/entries"), "").expect("truncate the log");
     home.run(&["backup", "verify", &complete]).with(9).and_error("entries is corrupt");
+    let path = format!("{complete}/manifest.json");
+    let manifest = fs::read_to_string(&path).expect("read the manifest");
+    // Both lead to a file with the right digest.
+    for name in ["../../n1/ca.pem".into(), home.path("n1/ca.pem")] {
+        fs::write(&path, manifest.replace("\"ca.pem\"", &format!("{name:?}"))).expect("write the manifest");
+        home.run(&["backup", "verify", &complete]).with(9).and_error("not a file of a backup");
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! .incomplete/                a backup that is being taken
 //! ```
 
-use super::{MANIFEST_FILE, Manifest, OBJECTS_FILE, Object, Receiver};
+use super::{MANIFEST_FILE, Manifest, OBJECTS_FILE, Object, Receiver, is_backup_file};
 use forge_event::Digest;
 use forge_event::digest::unhex;
 use forge_log::files::{private_folder, sync_folder};
@@ -88,6 +88,10 @@ impl Backup {
     }
 
     fn check_file(&self, name: &str) -> Result<(), BackupError> {
+        if !is_backup_file(name) {
+            let reason = format!("it lists {name:?}, which is not a file of a backup");
+            return Err(BackupError::Corrupt { path: self.dir.join(MANIFEST_FILE), reason });
+        }
         let path = self.dir.join(name);
         let found = digest_of(&path).map_err(at(&path))?.to_string();
         match self.manifest.files.get(name) == Some(&found) {

@@ -29,12 +29,19 @@ use tracing::{info, warn};
 const MANIFEST_FILE: &str = "manifest.json";
 /// Lists one [`Object`] per line.
 const OBJECTS_FILE: &str = "objects.txt";
+/// The files of the data directory that a backup copies as they are. They include private keys.
+const NODE_FILES: [&str; 4] = ["node.toml", "node.key", "ca.pem", "ca.key"];
 /// Maximum number of backups that a node streams at once.
 const BACKUPS_MAX: usize = 2;
 /// Maximum number of chunks that wait for the client.
 const CHUNKS_MAX: usize = 4;
 /// A backup is abandoned if its client reads nothing for this long, because it keeps the log from being purged.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns whether a backup can have a file of this name. Any other name might lead out of its directory.
+fn is_backup_file(name: &str) -> bool {
+    [MANIFEST_FILE, OBJECTS_FILE].iter().chain(&NODE_FILES).chain(&forge_log::BACKUP_FILES).any(|known| *known == name)
+}
 
 /// Describes a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -82,15 +89,13 @@ impl Object {
 pub struct BackupSource {
     hub: Hub,
     dir: PathBuf,
-    /// The files in `dir` that every backup copies, which include private keys.
-    node_files: &'static [&'static str],
     pub log_dir: PathBuf,
     running: Arc<Semaphore>,
 }
 
 impl BackupSource {
-    pub fn new(hub: Hub, dir: PathBuf, node_files: &'static [&'static str], log_dir: PathBuf) -> BackupSource {
-        BackupSource { hub, dir, node_files, log_dir, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
+    pub fn new(hub: Hub, dir: PathBuf, log_dir: PathBuf) -> BackupSource {
+        BackupSource { hub, dir, log_dir, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
     /// Starts a backup and returns its chunks, for a [`Receiver`]. Returns `None` if too many backups are running.
@@ -116,7 +121,7 @@ impl BackupSource {
     }
 
     fn write(&self, out: &mut Sender<impl FnMut(Bytes) -> io::Result<()>>) -> io::Result<EventIndex> {
-        for name in self.node_files {
+        for name in NODE_FILES {
             out.start_file(name)?;
             io::copy(&mut File::open(self.dir.join(name))?, out)?;
         }

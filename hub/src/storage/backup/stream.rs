@@ -3,6 +3,7 @@
 //! Each record is a kind byte, a little-endian `u32` length and that many bytes.
 
 use super::folder::{BackupError, at};
+use super::is_backup_file;
 use bytes::{Buf, Bytes, BytesMut};
 use forge_event::Digest;
 use forge_log::BackupWriter;
@@ -123,7 +124,7 @@ impl Receiver {
             file.sync_all().map_err(at(&path))?;
         }
         match (kind, String::from_utf8_lossy(body)) {
-            (FILE, name) if is_plain_name(&name) => {
+            (FILE, name) if is_backup_file(&name) => {
                 let path = self.dir.join(&*name);
                 let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(at(&path))?;
                 self.file = Some((path, file));
@@ -134,12 +135,6 @@ impl Receiver {
         }
         Ok(())
     }
-}
-
-/// Returns whether a file name stays within its directory.
-fn is_plain_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(is_plain)
 }
 
 #[cfg(test)]
@@ -158,11 +153,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let contents: Vec<u8> = (0..RECORD_BYTES_MAX + 9).map(|n| (n % 251) as u8).collect();
         let mut receiver = Receiver::new(dir.path().into());
-        for chunk in encoded("file", &contents).chunks(4099) {
+        for chunk in encoded("entries", &contents).chunks(4099) {
             assert!(!receiver.is_complete);
             receiver.push(chunk).expect("receive");
         }
-        assert!(receiver.is_complete && std::fs::read(dir.path().join("file")).expect("read") == contents);
+        assert!(receiver.is_complete && std::fs::read(dir.path().join("entries")).expect("read") == contents);
     }
 
     #[test]
