@@ -8,12 +8,28 @@ async fn wait_until_pruned(client: &Client, last: u64) {
     until("the node has pruned", async || is_pruned().await.then_some(())).await;
 }
 
+/// Runs a job and retires it. Later jobs stay in the state.
+async fn retired_job(client: &Client) -> Job {
+    let retire_after = async |delay: &str| {
+        let body = Some(json!({"retire_after": delay}));
+        client.send(reqwest::Method::PATCH, "/v1/cluster/retention", &[], body).await.is(200);
+    };
+    retire_after("0s").await;
+    let job = Job::submit(client, null_job(1, 0)).await;
+    let retirements = async || client.get("/v1/events?type=job.retired").await.is(200).json();
+    until("the job has retired", async || retirements().await["data"][0].is_object().then_some(())).await;
+    retire_after("1h").await;
+    job
+}
+
 #[tokio::test]
 async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
     let mut cluster = LocalCluster::start_with("[testing]\nsegment_events = 8\n".into(), Vec::new()).await;
     let follower = cluster.add_node().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client_of("n1");
+    let retired = retired_job(&client).await;
+    let retired_result = retired.result(&client).await;
     let job = Job::submit(&client, null_job(4, 0)).await;
     let result = job.result(&client).await;
     let finished = client.get("/v1/cluster").await.index();
@@ -72,6 +88,8 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
         assert_eq!(shards["data"][0]["attempts_complete"], false, "{shards}");
         assert_eq!(job.result(&client).await, result);
+        // The job's events were gone before the last node joined, so it can only have come with the snapshot.
+        assert_eq!(retired.result(&client).await, retired_result, "{node}");
         let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
         EventStream::open(&client, &path, None).await.until("end").await;
     }
