@@ -2,6 +2,8 @@
 
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::init::{self, InitError, Settings};
+use forge_hub::node::restore;
+use forge_hub::storage::backup::BackupFolder;
 use forge_tests::*;
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -147,6 +149,20 @@ async fn every_node_reports_lost_members_and_its_readiness() {
     .await;
     let status = cluster.client_of(&last).get("/v1/cluster?consistency=local").await.is(200).json();
     assert!(status["leader"].is_null(), "{status}");
+    assert_local_backup_restores(&cluster.client_of(&last)).await;
+}
+
+/// Takes a backup of a node that has no blobs, archive segments or leader.
+async fn assert_local_backup_restores(client: &Client) {
+    let [backups, scratch] = [(); 2].map(|()| tempfile::tempdir().expect("create temp dir"));
+    let folder = BackupFolder::lock(backups.path()).expect("lock");
+    let mut receiver = folder.receive().expect("start a backup");
+    receiver.push(&client.get("/v1/backup?consistency=local").await.is(200).bytes).expect("receive");
+    let backup = folder.check(receiver).expect("the backup is complete");
+    restore::verify(&backup, scratch.path()).await.expect("the backup restores to the node's state");
+    let metrics = String::from_utf8_lossy(&client.get("/metrics").await.is(200).bytes).into_owned();
+    let sent = metrics.lines().find_map(|line| line.strip_prefix("forge_backup_sent_timestamp_seconds "));
+    assert!(sent.is_some_and(|seconds| seconds != "0"), "{sent:?}");
 }
 
 #[tokio::test]

@@ -47,8 +47,16 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     let log = cluster.export(&client).await;
     let report = verify(&log, &Registry, Options { recheck: true, ..Options::default() });
     assert_eq!(report.fault, None);
+    let joiner = cluster.add_node().await;
     cluster.add_node().await;
-    cluster.add_node().await;
+    let joiner = cluster.client_of(&joiner);
+    let counted = until("the new node counts events", async || {
+        let metrics = String::from_utf8_lossy(&joiner.get("/metrics").await.is(200).bytes).into_owned();
+        let count = metrics.lines().find_map(|line| line.strip_prefix("forge_events_total "))?;
+        count.parse::<u64>().ok().filter(|count| *count > 0)
+    })
+    .await;
+    assert!(counted < 1_000_000, "{counted} includes the skipped indices");
     let status = cluster.client().get("/v1/cluster").await.is(200).json();
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
 }

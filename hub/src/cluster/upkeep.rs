@@ -89,10 +89,16 @@ async fn maintain(peers: &Peers, metrics: &Metrics) {
 }
 
 fn update_metrics(hub: &Hub, metrics: &Metrics, counted: &mut Head) {
-    let head = hub.read(|w| w.head);
+    let (head, incarnation) = hub.read(|w| (w.head, w.cluster.incarnation()));
     metrics.batches.inc_by(head.batches - counted.batches);
-    metrics.events.inc_by(head.events - counted.events);
+    metrics.events.inc_by(events_between(counted.events, head.events, incarnation));
     *counted = head;
+}
+
+/// Counts the events after index `counted` up to `last`. Those of earlier incarnations are left out, and with them the
+/// indices that a recovery skipped.
+fn events_between(counted: u64, last: u64, incarnation: EventIndex) -> u64 {
+    last.saturating_sub(counted.max(incarnation.0.saturating_sub(1)))
 }
 
 /// Reconciles Raft membership with the state, one change per call. [`voters`] decides which nodes vote.

@@ -184,7 +184,7 @@ impl Node {
             hub: hub.clone(),
             peers: peers.clone(),
             blobs: blobs.clone(),
-            backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR))),
+            backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR), metrics.clone())),
             history: History::new(hub.clone(), kv.clone()),
             past: PastStates::new(hub.clone(), budget.clone()),
             budget,

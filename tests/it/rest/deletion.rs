@@ -32,7 +32,11 @@ fn square(digest: &str) -> Value {
 async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let input = upload(&client, npy_matrix(4, 4, |i, j| (i * j) as f64)).await;
+    let matrix = npy_matrix(4, 4, |i, j| (i * j) as f64);
+    let input = upload(&client, matrix.clone()).await;
+    let metrics = String::from_utf8_lossy(&client.get("/metrics").await.is(200).bytes).into_owned();
+    let blob_bytes = metrics.lines().find_map(|line| line.strip_prefix("forge_blob_bytes ")?.parse::<f64>().ok());
+    assert_eq!(blob_bytes, Some(matrix.len() as f64));
     let (input_path, first) = (format!("/v1/blobs/{input}"), client.post_once("/v1/jobs", "a", square(&input)).await);
     let first = Job { id: first.is(201).text("id") };
     let first_path = format!("/v1/jobs/{}", first.id);

@@ -120,7 +120,7 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
     let (key, backups) = (home.found(), home.path("backups"));
     let _node = home.serve("n1", &key);
     let blob = home.put("input", "first");
-    let complete = text(&home.json(&["backup", "create", &backups])["backup"]);
+    let complete = text(&home.json(&["backup", "create", &backups, "--local"])["backup"]);
 
     let lost = home.put("input", "second");
     fs::remove_file(blob_path(&home.path("n1/blobs"), &lost)).expect("remove the only copy");

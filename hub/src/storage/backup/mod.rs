@@ -10,6 +10,7 @@ pub use folder::{Backup, BackupError, BackupFolder};
 pub use stream::Receiver;
 
 use crate::handle::Hub;
+use crate::telemetry::metrics::Metrics;
 use bytes::Bytes;
 use forge_event::{Digest, EventIndex};
 use forge_log::BackupWriter;
@@ -90,12 +91,13 @@ pub struct BackupSource {
     hub: Hub,
     dir: PathBuf,
     pub log_dir: PathBuf,
+    metrics: Arc<Metrics>,
     running: Arc<Semaphore>,
 }
 
 impl BackupSource {
-    pub fn new(hub: Hub, dir: PathBuf, log_dir: PathBuf) -> BackupSource {
-        BackupSource { hub, dir, log_dir, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
+    pub fn new(hub: Hub, dir: PathBuf, log_dir: PathBuf, metrics: Arc<Metrics>) -> BackupSource {
+        BackupSource { hub, dir, log_dir, metrics, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
     /// Starts a backup and returns its chunks, for a [`Receiver`]. Returns `None` if too many backups are running.
@@ -156,6 +158,9 @@ impl BackupSource {
         };
         out.start_file(MANIFEST_FILE)?;
         serde_json::to_writer_pretty(&mut *out, &manifest)?;
+        out.flush()?;
+        // Set before the last record, so that a client which has the backup also sees the metric.
+        self.metrics.backup_sent.set((self.hub.clock().now().0 / 1000).cast_signed());
         out.finish().map(|()| last_index)
     }
 }

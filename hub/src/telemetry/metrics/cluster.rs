@@ -61,6 +61,7 @@ pub(super) struct Counts {
     pub queue: BTreeMap<Reason, (u64, u64)>,
     pub agents: BTreeMap<(TrustLevel, AgentState), u64>,
     retired_jobs: u64,
+    blob_bytes: u64,
     slow_agents: u64,
     slots: u64,
     busy_slots: u64,
@@ -78,6 +79,7 @@ impl Counts {
             open_checks: world.verification.spot_checks().count(),
             checks_percent: world.verification.checks_percent(None).into(),
             open_payouts: world.ledger.pending_payout_count(),
+            blob_bytes: world.tenants.project_ids().map(|id| world.tenants.blobs().usage(id).bytes).sum(),
             ledger_sum: world.ledger.sum(),
             accumulators: world.accumulator_usage(),
             ..Counts::default()
@@ -176,6 +178,11 @@ impl Counts {
                 "forge_agents_slow",
                 "Number of connected agents at least twice as slow as others in their class",
                 self.slow_agents,
+            ),
+            (
+                "forge_blob_bytes",
+                "Total size of all blobs. One that several projects have counts for each",
+                self.blob_bytes,
             ),
             ("forge_spot_checks_open", "Number of pending spot checks", self.open_checks),
             (

@@ -94,6 +94,8 @@ pub struct Metrics {
     pub sse_clients: Gauge,
     /// In seconds since the Unix epoch.
     pub certificate_expiry: Gauge,
+    /// In seconds since the Unix epoch.
+    pub backup_sent: Gauge,
     pub commit: Durations,
     pub fsync: Durations,
     pub shard: Durations,
@@ -130,6 +132,7 @@ impl Default for Metrics {
             kv_segments: Gauge::default(),
             sse_clients: Gauge::default(),
             certificate_expiry: Gauge::default(),
+            backup_sent: Gauge::default(),
             commit: Durations::new(buckets(&FINE, -4, 1)),
             fsync: Durations::new(buckets(&FINE, -4, 1)),
             shard: Durations::new(buckets(&FINE, -4, 4)),
@@ -197,6 +200,11 @@ impl Metrics {
                 "certificate_expiry_timestamp_seconds",
                 "Time at which the REST certificate or its CA expires, or 0 without TLS",
                 &self.certificate_expiry,
+            ),
+            (
+                "backup_sent_timestamp_seconds",
+                "Time at which this node last sent a backup, or 0 if it has sent none since it started",
+                &self.backup_sent,
             ),
         ];
         for (name, help, gauge) in gauges {
