@@ -50,6 +50,7 @@ pub mod running;
 mod schema;
 pub mod shard;
 pub mod submit;
+pub mod sweep;
 pub mod text;
 pub mod verification;
 
