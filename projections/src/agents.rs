@@ -265,13 +265,14 @@ impl Agents {
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
-        let Capabilities { host, cpu_class, gpu, region, software, kinds, .. } = &e.capabilities;
-        let names = [host, cpu_class, region].into_iter().chain(gpu).chain(software).chain(kinds);
+        let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, .. } = &e.capabilities;
+        let lists = [software, kinds, &commands.projects];
+        let names = [host, cpu_class, region].into_iter().chain(gpu).chain(lists.into_iter().flatten());
         let is_valid = !cpu_class.is_empty()
-            && [software, kinds].iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
+            && lists.iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
             && names.map(String::len).max() <= Some(NAME_BYTES_MAX);
         ensure(is_valid, || {
-            let detail = "expected a CPU class and at most 64 sorted software names and kinds of up to 255 bytes each";
+            let detail = "expected a CPU class, and at most 64 sorted software names, kinds and projects of up to 255 bytes each";
             Rejection::out_of_range("/capabilities", detail)
         })
     }

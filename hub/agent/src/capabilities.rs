@@ -2,8 +2,8 @@
 
 use crate::config::AgentConfig;
 use crate::executors::ffmpeg;
-use crate::runner;
-use forge_event::{Capabilities, Gpus};
+use crate::runner::{self, Isolation};
+use forge_event::{Capabilities, CommandConsent, Gpus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -29,8 +29,8 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
 
 /// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(config: &AgentConfig) -> Capabilities {
-    let sorted = |names: Vec<String>| BTreeSet::from_iter(names).into_iter().collect();
-    let isolation = runner::sandbox(&std::env::temp_dir()).map(|sandbox| sandbox.isolation().name().into());
+    let isolation = runner::sandbox(&std::env::temp_dir()).ok().map(|sandbox| sandbox.isolation());
+    let sandbox = isolation.map(|isolation| isolation.name().into());
     Capabilities {
         host: config.host.clone(),
         cpu_class: cpu_class().into(),
@@ -38,9 +38,42 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
         mem_bytes: config.memory_bytes,
         scratch_bytes: config.disk_bytes - config.cache_bytes(),
         region: config.region.clone(),
-        software: sorted(config.software.iter().cloned().chain(installed()).chain(isolation).collect()),
+        software: sorted(config.software.iter().cloned().chain(installed()).chain(sandbox).collect()),
         kinds: sorted(config.kinds.clone()),
+        commands: offered_commands(&config.commands, isolation),
     }
+}
+
+fn sorted(names: Vec<String>) -> Vec<String> {
+    BTreeSet::from_iter(names).into_iter().collect()
+}
+
+/// Returns what the agent offers of the commands that its owner has `allowed`, and logs anything that the owner would
+/// not expect. `isolation` is `None` if the agent has no sandbox at all.
+fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> CommandConsent {
+    if allowed.projects.is_empty() {
+        return CommandConsent::default();
+    }
+    let Some(isolation) = isolation else {
+        tracing::warn!("this agent accepts no commands, because it cannot start a sandbox");
+        return CommandConsent::default();
+    };
+    // Below these levels, a task can open every file that its user can.
+    let unconfined = !matches!(isolation, Isolation::Full | Isolation::Namespaces | Isolation::Landlock);
+    let (isolation, projects, network) = (isolation.name(), sorted(allowed.projects.clone()), allowed.network);
+    if !unconfined {
+        tracing::info!(projects = projects.join(","), network, "accepting commands");
+    } else if allowed.unconfined {
+        tracing::warn!(isolation, "commands run unconfined, and can access everything that their user can");
+    } else {
+        tracing::warn!(
+            isolation,
+            "this agent accepts no commands, because this machine cannot confine them; pass --allow-unconfined to run \
+             them anyway"
+        );
+        return CommandConsent::default();
+    }
+    CommandConsent { projects, network, unconfined }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -131,6 +164,20 @@ mod tests {
         let mut found = detect(&AgentConfig { software: software.into(), ..AgentConfig::new(".") }).software;
         found.retain(|name| !name.starts_with("ffmpeg"));
         assert_eq!(found, ["a", "b"]);
+    }
+
+    #[test]
+    fn commands_are_offered_without_confinement_only_on_request() {
+        let offered = |unconfined, isolation| {
+            let allowed = CommandConsent { projects: vec!["ocean".into()], network: false, unconfined };
+            let offered = offered_commands(&allowed, isolation);
+            (!offered.projects.is_empty()).then_some(offered.unconfined)
+        };
+        assert_eq!(offered(false, Some(Isolation::Landlock)), Some(false));
+        assert_eq!(offered(true, Some(Isolation::Full)), Some(false));
+        assert_eq!(offered(false, Some(Isolation::Seccomp)), None);
+        assert_eq!(offered(true, Some(Isolation::Process)), Some(true));
+        assert_eq!(offered(true, None), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::executor::Registry;
 use crate::machine;
 use crate::moved_hub::MovedHub;
+use forge_event::CommandConsent;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ pub struct AgentConfig {
     pub disk_bytes: u64,
     /// The kinds of job to accept; empty means all.
     pub kinds: Vec<String>,
+    /// Whose commands to run. With `unconfined`, they run even if this machine cannot confine them.
+    pub commands: CommandConsent,
     /// Region that jobs can require; may be empty.
     pub region: String,
     pub gpu: Option<String>,
@@ -47,6 +50,7 @@ impl AgentConfig {
             data,
             hub: None,
             kinds: Vec::new(),
+            commands: CommandConsent::default(),
             region: String::new(),
             gpu: None,
             software: Vec::new(),

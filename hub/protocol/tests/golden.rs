@@ -22,6 +22,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         kinds: vec!["ffmpeg".into()],
         region: "eu".into(),
         software: vec!["ffmpeg-5.1".into()],
+        commands: forge_event::CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
     };
     let hello = Hello {
         protocol: PROTOCOL_VERSION,

@@ -82,6 +82,25 @@ pub struct Capabilities {
     pub software: Vec<String>,
     /// The kinds of job that the agent accepts; empty means all. Sorted and deduplicated.
     pub kinds: Vec<String>,
+    pub commands: CommandConsent,
+}
+
+/// Whose own programs an agent's owner lets it run, and on what terms. The default is nobody's.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct CommandConsent {
+    /// Project IDs or names. An entry that has the form of an ID is never a name. Sorted and deduplicated.
+    pub projects: Vec<String>,
+    /// Whether a job that asks for the network may use it.
+    pub network: bool,
+    /// Whether tasks run although the machine cannot confine them.
+    pub unconfined: bool,
+}
+
+impl CommandConsent {
+    /// Returns whether the project with this ID and name is listed.
+    pub fn allows(&self, project: ProjectId, name: &str) -> bool {
+        self.projects.iter().any(|entry| entry.parse::<ProjectId>().map_or(entry == name, |id| id == project))
+    }
 }
 
 impl Capabilities {

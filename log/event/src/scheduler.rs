@@ -107,6 +107,9 @@ pub struct ShardReportedFailed {
 impl ShardReportedFailed {
     /// Failure code for a full disk. The shard is not at fault and is reassigned.
     pub const DISK_FULL: &str = "agent-disk-full";
+    /// Failure code for a prefetched shard of a metered job that was still waiting for a core after about 2 s. The agent
+    /// hands it back unstarted, which counts against neither of them. A shard with a reservation is never handed back.
+    pub const NOT_STARTED_IN_TIME: &str = "not-started-in-time";
     /// Failure code for an upload that the project's blob quota has no room for.
     pub const OVER_QUOTA: &str = "blob-quota-exceeded";
     /// Failure code for an agent whose tool build differs from the one that computed the job's other shards.

@@ -125,6 +125,7 @@ pub fn events() -> Vec<Event> {
                 kinds: vec!["ffmpeg".into()],
                 region: "eu".into(),
                 software: vec!["ffmpeg-5.1".into()],
+                commands: CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
             },
         }
         .into(),
