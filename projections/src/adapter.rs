@@ -4,8 +4,10 @@
 //! adapters are in the `forge-adapters` crate.
 
 mod costs;
+mod policy;
 
 pub use costs::ShardCosts;
+pub use policy::{ExecutionPolicy, Reproducibility, TaskOutcome, TaskPolicy, TaskVerdict};
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -213,35 +215,6 @@ pub struct FinishedStage<'a> {
     pub accumulator: &'a dyn Accumulator,
 }
 
-/// When two honest agents return identical bytes for a shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reproducibility {
-    /// Always.
-    BitExact,
-    /// If they have the same builds of the policy's `software`. Spot checks then go only to such agents.
-    SameBuild,
-}
-
-/// How the shards of a kind may be run. The scheduler and verification consult this, and never name a kind.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ExecutionPolicy {
-    pub reproducibility: Reproducibility,
-    /// Whether a straggling shard may run on a second agent at the same time.
-    pub allows_speculation: bool,
-    /// The software that an agent must have, in ascending order.
-    pub software: &'static [&'static str],
-}
-
-impl ExecutionPolicy {
-    /// The policy for a pure function that is built into every agent.
-    pub const PURE: ExecutionPolicy =
-        ExecutionPolicy { reproducibility: Reproducibility::BitExact, allows_speculation: true, software: &[] };
-
-    pub fn is_bit_exact(&self) -> bool {
-        self.reproducibility == Reproducibility::BitExact
-    }
-}
-
 /// The default [`Adapter::advice`].
 pub const DEFAULT_ADVICE: &str = "it would fail on any agent; check the input and the spec";
 
@@ -327,7 +300,7 @@ pub trait Adapter: Sync + Send + Debug {
     }
 
     /// Returns whether a failure with this code is the input's fault, so that it would recur on every agent. The job
-    /// fails after the second such attempt.
+    /// fails after the second such attempt. A task fails alone instead, once other agents have failed it too.
     fn is_permanent(&self, _code: &str) -> bool {
         false
     }
@@ -343,9 +316,15 @@ pub trait Adapter: Sync + Send + Debug {
         1
     }
 
-    /// Returns how this kind's shards may be run.
-    fn policy(&self) -> ExecutionPolicy {
+    /// Returns how the shards of a job with this [`CheckedSpec::spec`] may be run.
+    fn policy(&self, _spec: &[u8]) -> ExecutionPolicy {
         ExecutionPolicy::PURE
+    }
+
+    /// Returns how a task ended, if the policy has [`ExecutionPolicy::tasks`]. The result has passed
+    /// [`Adapter::check_result`].
+    fn task_outcome(&self, _result: &[u8]) -> TaskOutcome {
+        TaskOutcome::default()
     }
 
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.

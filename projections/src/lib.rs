@@ -41,4 +41,5 @@ pub use adapter::Adapters;
 pub use command::{Command, CommandError, Committed, Delivery, NotAccepting};
 pub use rejection::{FieldFault, Rejection};
 pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
-pub use world::{AccumulatorUsage, EventMetadata, RetiredChange, RetiredJob, ShardPart, StateDigest, World, job_of};
+pub use world::{AccumulatorUsage, EventMetadata, ShardPart, StateDigest, World, job_of};
+pub use world::{RetiredChange, RetiredJob, RowOutcome, TaskRow};

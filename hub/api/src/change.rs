@@ -1,8 +1,8 @@
-//! The body of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
+//! The bodies of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
 use crate::fields::formats::{self, line, valid, valid_duration};
 use crate::fields::{Request, request};
-use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, request_of};
+use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, request_of};
 use forge_adapters::fields::Type;
 use forge_event::*;
 use forge_projections::FieldFault;
@@ -27,7 +27,7 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
 }
 
 request! {
-    /// Changes to a job or its retry, as a JSON merge patch: omitted fields are unchanged, and null restores the default.
+    /// Changes to a job, as a JSON merge patch: omitted fields are unchanged, and null restores the default.
     pub struct ChangeRequest {
         /// Display name.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
@@ -41,6 +41,34 @@ request! {
         /// Limits on cost, time and retries.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         limits: Option<Option<LimitsChangeRequest>> = optional(LimitsRequest::describe()),
+    }
+}
+
+request! {
+    /// What a retry does differently from the original, as a JSON merge patch: omitted fields are unchanged, and null
+    /// restores the default.
+    pub struct RetryRequest {
+        /// Display name.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        name: Option<Option<String>> = optional(line("nightly")),
+        /// Labels to set. A null value removes the label; labels that are not listed are unchanged.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        labels: Option<Option<BTreeMap<String, Option<String>>>> = optional(formats::labels(true)),
+        /// Each step doubles the job's share of the project's agents.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        priority: Option<Option<u8>> = optional(Type::Integer(0..=9)),
+        /// Limits on cost, time and retries.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        limits: Option<Option<LimitsChangeRequest>> = optional(LimitsRequest::describe()),
+        /// The requirements to change. Those that are not listed are unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        requirements: Option<serde_json::Map<String, Value>> = optional(RequirementsRequest::describe()),
+        /// How long each task may run. Only for a job with tasks.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        time_limit: Option<String> = optional(formats::duration()),
+        /// Run only the tasks that did not succeed. The new job also has the rows and files of those that did.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failed_only: Option<bool> = optional(Type::Boolean),
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Progress {
     pub queued: u64,
     pub running: u64,
     pub verified: u64,
-    /// Shards that exhausted their attempts.
+    /// Shards that exhausted their attempts, or tasks that failed.
     pub failed: u64,
     /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
@@ -43,6 +43,32 @@ pub struct Progress {
     /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_ms: Option<u64>,
+}
+
+/// The number of a job's tasks in each state. They add up to `total`, which is 0 until the job has been planned.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct TaskProgress {
+    pub total: u64,
+    pub queued: u64,
+    pub running: u64,
+    pub succeeded: u64,
+    pub failed: u64,
+    /// Tasks that had not finished when the job ended.
+    pub cancelled: u64,
+    /// Those of `succeeded` that ran in the job that this one retries.
+    pub reused: u64,
+}
+
+impl TaskProgress {
+    /// Counts a job's tasks. Returns `None` if its kind has none.
+    pub fn of(job: &JobRecord) -> Option<TaskProgress> {
+        job.tasks?;
+        let (total, succeeded, failed) = (job.shard_count, job.succeeded_task_count, job.failed_task_count);
+        let (unfinished, queued) = (total - succeeded - failed, job.queued_count());
+        // A task whose result is not signed yet has no row, so it still counts as running.
+        let (running, cancelled) = if job.ended.is_some() { (0, unfinished) } else { (unfinished - queued, 0) };
+        Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
+    }
 }
 
 /// Credits that a job has reserved and spent.
@@ -117,6 +143,9 @@ pub struct Job {
     pub state: JobState,
     pub waiting_reason: Option<WaitingReason>,
     pub progress: Progress,
+    /// Present if the job runs the client's own program, except in the response to its submission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<TaskProgress>,
     /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_resources: Option<Resources>,
@@ -172,6 +201,7 @@ impl Job {
             state: JobState::Planning,
             waiting_reason: None,
             progress: Progress::default(),
+            tasks: None,
             shard_resources: None,
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string() },
             plan_digest: None,
@@ -200,6 +230,7 @@ impl Job {
             state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
             progress: progress(id, job, world, adapters, running),
+            tasks: TaskProgress::of(job),
             shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
@@ -235,14 +266,14 @@ impl Job {
 }
 
 fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
-    let verified = job.accepted_count.min(job.shard_count);
+    let verified = job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count);
     let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
     Progress {
         planned: job.shard_count,
         queued: job.queued_count(),
         running: job.running_count(),
         verified,
-        failed: u64::from(failed),
+        failed: u64::from(failed).max(job.failed_task_count),
         failed_attempts: job.failed_attempt_count,
         percent: percent(id, job, world, adapters, running),
         remaining_ms: remaining_ms(job, running),

@@ -182,7 +182,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
     let (request, (adapter, checked)) = fields::finish(faults, request.zip(spec))?;
 
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
-    requirements.software.extend(adapter.policy().software.iter().map(|name| String::from(*name)));
+    requirements.software.extend(adapter.policy(&checked.spec).software.iter().map(|name| String::from(*name)));
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();
         names.dedup();
@@ -201,6 +201,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         allow_wait: filled(request.allow_wait),
         verify: request.verify.map(Verify::from),
         inputs: checked.inputs,
+        reuses: None,
     };
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })
 }

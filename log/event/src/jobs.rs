@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::unit::Credits;
-use crate::{DurationMs, Gpus, Resources, named};
+use crate::{DurationMs, Gpus, Resources, Runs, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -79,6 +79,24 @@ pub struct JobSubmitted {
     pub verify: Option<Verify>,
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
+    pub reuses: Option<Reuse>,
+}
+
+/// An earlier job with the same tasks. Those that succeeded there do not run again.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Reuse {
+    pub job: JobId,
+    /// The tasks that did not succeed.
+    pub pending: Runs,
+    /// An event after which `job` still existed. The job may have retired, so admission cannot look it up.
+    pub as_of: EventIndex,
+}
+
+impl Reuse {
+    /// Returns how many runs `pending` may have next to a spec of this size, so that the event fits into a batch.
+    pub fn runs_max(spec_bytes: usize) -> usize {
+        (crate::limits::INLINE_BYTES_MAX * 3 / 2).saturating_sub(spec_bytes) / size_of::<crate::Run>()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

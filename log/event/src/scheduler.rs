@@ -148,6 +148,24 @@ pub struct ShardRequeued {
     pub attempt: AttemptNumber,
 }
 
+/// A task that has just been requeued gets no further attempt. It counts as failed, and its job goes on.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ShardAbandoned {
+    pub job: JobId,
+    /// The agent of the last attempt.
+    pub agent: AgentId,
+    pub shards: Runs,
+    /// The code with which that agent reported its failure, or else [`ShardAbandoned::LOST`].
+    pub code: String,
+    /// A message for the user.
+    pub detail: String,
+}
+
+impl ShardAbandoned {
+    /// The code for a task whose attempts expired, crashed their agents or returned invalid results.
+    pub const LOST: &str = "lost";
+}
+
 /// The partial result of a running attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CheckpointReceived {

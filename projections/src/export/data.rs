@@ -188,6 +188,8 @@ event_data! { |e, cx|
         idempotency: Option<Digest> = cx.by.and_then(|by| by.idempotency),
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
+        reuses: Option<String> = e.reuses.as_ref().map(|reuse| reuse.job.to_string()),
+        pending: Option<Runs> = e.reuses.as_ref().map(|reuse| reuse.pending.clone()),
     }
     JobDeleted "job.deleted" { ended_at: String }
     JobInputsListed "job.inputs_listed" { digests: Vec<Digest> }

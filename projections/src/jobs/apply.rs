@@ -86,13 +86,14 @@ impl Jobs {
         prices: u32,
         now: Now,
     ) {
-        let id = JobId::from_event(now.index);
+        let (id, policy) = (JobId::from_event(now.index), adapter.policy(&e.spec));
         let job = Job {
             submitted: Arc::new(e.clone()),
             input_names,
             by,
-            is_reproducible: adapter.policy().is_bit_exact(),
-            allows_speculation: adapter.policy().allows_speculation,
+            is_reproducible: policy.is_bit_exact(),
+            allows_speculation: policy.allows_speculation,
+            tasks: policy.tasks,
             created_at: now.at,
             prices,
             expected_accumulator_bytes: adapter.accumulator_bytes_expected(&e.spec),

@@ -1,6 +1,6 @@
 //! The record of one job.
 
-use crate::adapter::{Accumulator, Adapter, Adapters};
+use crate::adapter::{Accumulator, Adapter, Adapters, TaskPolicy};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::boxed::Box;
@@ -110,6 +110,7 @@ pub struct Failure {
 impl Failure {
     pub const DEADLINE: &str = "deadline-exceeded";
     pub const ATTEMPTS: &str = "attempts-exhausted";
+    pub const TASKS: &str = "tasks-failed";
     pub const EXCEPTIONS: &str = "too-many-exceptions";
     pub const QUOTA: &str = "quota-exceeded";
     pub const NO_PRICE: &str = "no-price";
@@ -136,6 +137,8 @@ pub struct Job {
     /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
     pub is_reproducible: bool,
     pub allows_speculation: bool,
+    /// Set if each shard is a task.
+    pub tasks: Option<TaskPolicy>,
     pub created_at: Timestamp,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
@@ -162,6 +165,10 @@ pub struct Job {
     /// Leases that agents hold, including those for spot checks and speculative attempts.
     pub in_flight_count: u64,
     pub failed_attempt_count: u64,
+    /// Tasks whose row says that they succeeded, including reused ones. Rows can still arrive after the job's end.
+    pub succeeded_task_count: u64,
+    /// Tasks whose row says that they failed.
+    pub failed_task_count: u64,
     /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u64,
     /// Results that failed validation, plus spot checks in which agents disagreed.
@@ -202,6 +209,11 @@ impl Job {
     /// Returns whether the results of all shards planned so far have been folded.
     pub fn is_complete(&self) -> bool {
         self.hold.is_some() && self.folded_count == self.shard_count
+    }
+
+    /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
+    pub fn reused_task_count(&self) -> u64 {
+        self.submitted.reuses.as_ref().map_or(0, |reuse| self.shard_count.saturating_sub(reuse.pending.count()))
     }
 
     /// Returns whether the job's first stage is known to be its only one.

@@ -87,8 +87,9 @@ impl Jobs {
         Some(id) <= self.retired_max && self.get(id).is_none()
     }
 
-    pub fn has_retired_any(&self) -> bool {
-        self.retired_max.is_some()
+    /// Returns whether the projection on disk may have anything: a retired job, or the rows of a job's tasks.
+    pub fn has_records_on_disk(&self) -> bool {
+        self.retired_max.is_some() || self.row_count > 0
     }
 
     /// Returns whether a job that is known to have been submitted has finished, whether or not it has retired since.

@@ -1,8 +1,9 @@
-//! Retired jobs: finished jobs that have left the state, and that each node keeps in a projection on disk.
+//! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows of finished tasks.
 
 use super::World;
 use crate::jobs::Job;
 use crate::verification::JobChecks;
+use alloc::string::String;
 use alloc::sync::Arc;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -17,11 +18,45 @@ pub struct RetiredJob {
     pub checks: JobChecks,
 }
 
+/// The final outcome of a task. A task has at most one row, which never changes; attempts that are retried leave none.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskRow {
+    /// The job that ran the task. In a job that reuses an earlier one, this may be the earlier one.
+    pub job: JobId,
+    pub task: ShardIndex,
+    /// Orders the rows of all jobs by completion, starting at 1.
+    pub sequence: u64,
+    /// The `results.signed` or `shard.abandoned` event. The projection may be ahead of the state that a reader has.
+    pub recorded: EventIndex,
+    pub at: Timestamp,
+    /// The agent of the last attempt, which may have been forgotten since.
+    pub agent: AgentId,
+    pub attempt: AttemptNumber,
+    pub has_succeeded: bool,
+    pub outcome: RowOutcome,
+}
+
+/// What became of a task.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum RowOutcome {
+    /// The program ran, and this is the result in the adapter's encoding.
+    Result(Arc<[u8]>),
+    /// No attempt produced a result. See [`ShardAbandoned`].
+    Abandoned { code: String, detail: String },
+}
+
 /// A change to the projection of retired jobs.
 #[derive(Clone, Debug)]
 pub enum RetiredChange {
     Add(Arc<RetiredJob>),
-    /// Removes a job, if it is there.
+    /// Adds rows of one job, in the order of [`TaskRow::sequence`].
+    AddRows(Arc<[TaskRow]>),
+    /// Gives a new job the rows of the tasks that succeeded in an earlier one.
+    ReuseRows {
+        job: JobId,
+        from: JobId,
+    },
+    /// Removes a job and its rows, if they are there.
     RemoveJob(JobId),
 }
 

@@ -1,4 +1,4 @@
-//! The projection of retired jobs: a redb database that every node builds from the log.
+//! The projection of retired jobs and of the rows of finished tasks: a redb database that every node builds from the log.
 //!
 //! The fold only queues changes, and a thread writes them once a second, so the log never waits for this disk. Readers
 //! see queued changes too.
@@ -11,10 +11,10 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-pub use reader::{Class, Ids, Reader, Totals, merge};
+pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
 
 use forge_event::{Digest, Head, JobId};
-use forge_projections::{RetiredChange, RetiredJob, World};
+use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskRow, World};
 use redb::backends::InMemoryBackend;
 use redb::{Database, DatabaseError, StorageError};
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,13 @@ const PAGE_CACHE_BYTES: usize = 8 << 20;
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Once this many changes are queued, the fold writes them itself. That slows the log down to the speed of the disk.
 const QUEUED_MAX: usize = 32_768;
+/// The same for the size of the queued rows.
+const QUEUED_ROW_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of deleted rows that one transaction purges. Writes and scans wait for it.
+const PURGED_ROWS_MAX: usize = 4096;
+/// Maximum number of such transactions between two writes, and the pause after each, in which scans get their turn.
+const PURGES_MAX: usize = 8;
+const PURGE_PAUSE: Duration = Duration::from_millis(20);
 
 /// The last batch that a projection includes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -49,6 +56,35 @@ struct Queue {
     position: Position,
     /// Oldest first, each with the last event of its batch.
     changes: VecDeque<(u64, RetiredChange)>,
+    /// The sum of [`row_bytes`] over `changes`.
+    row_bytes: usize,
+}
+
+impl Queue {
+    fn at(position: Position) -> Queue {
+        Queue { position, ..Queue::default() }
+    }
+
+    fn push(&mut self, events: u64, change: RetiredChange) {
+        self.row_bytes += row_bytes(&change);
+        self.changes.push_back((events, change));
+    }
+
+    /// Drops the changes of the batches up to event `events`.
+    fn drop_upto(&mut self, events: u64) {
+        let count = self.changes.partition_point(|(last, _)| *last <= events);
+        self.row_bytes -= self.changes.drain(..count).map(|(_, change)| row_bytes(&change)).sum::<usize>();
+    }
+}
+
+/// Returns the approximate memory use of the rows in a change.
+fn row_bytes(change: &RetiredChange) -> usize {
+    let RetiredChange::AddRows(rows) = change else { return 0 };
+    let heap_bytes = |row: &TaskRow| match &row.outcome {
+        RowOutcome::Result(result) => result.len(),
+        RowOutcome::Abandoned { code, detail } => code.len() + detail.len(),
+    };
+    rows.iter().map(|row| size_of::<TaskRow>() + heap_bytes(row)).sum()
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +158,7 @@ impl RetiredJobs {
             path: Some(path),
             database: Mutex::new(Some(Arc::new(database))),
             writing: Mutex::default(),
-            queue: Mutex::new(Queue { position, changes: VecDeque::new() }),
+            queue: Mutex::new(Queue::at(position)),
         });
         let weak = Arc::downgrade(&shared);
         std::thread::Builder::new().name("forge-retired".into()).spawn(move || write_regularly(&weak))?;
@@ -140,7 +176,7 @@ impl RetiredJobs {
             path: self.0.path.clone(),
             database: Mutex::new(database),
             writing: Mutex::default(),
-            queue: Mutex::new(Queue { position, changes: VecDeque::new() }),
+            queue: Mutex::new(Queue::at(position)),
         })))
     }
 
@@ -166,6 +202,7 @@ impl RetiredJobs {
         let concerns = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::RemoveJob(job) => *job == id,
+            RetiredChange::AddRows(_) | RetiredChange::ReuseRows { .. } => false,
         };
         // A change leaves the queue only after it is in the database, so this order misses none.
         let queued: Vec<_> =
@@ -173,7 +210,7 @@ impl RetiredJobs {
         let stored = guarded(|| Reader::new(&*self.database()?)?.get(id))?;
         Ok(queued.into_iter().fold(stored, |_, change| match change {
             RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
-            RetiredChange::RemoveJob(_) => None,
+            _ => None,
         }))
     }
 
@@ -192,9 +229,9 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Runs a query on a consistent view of all retired jobs. It may wait for a write, so call it on a blocking thread.
+    /// Runs a query on a consistent view of the projection. It may wait for a write, so call it on a blocking thread.
     ///
-    /// The view includes every job that has retired from a state that was read before this call.
+    /// The view includes all retired jobs and all rows of any state that was read before this call.
     ///
     /// # Errors
     /// Any error from `query`, or see [`RetiredJobs`].
@@ -237,12 +274,13 @@ impl RetiredJobs {
         }
         if head.events == before.events {
             queue.position = Position { cluster: world.genesis, head: world.head };
-            queue.changes.extend(world.retired_changes().iter().map(|change| (world.head.events, change.clone())));
+            world.retired_changes().iter().for_each(|change| queue.push(world.head.events, change.clone()));
         }
         Ok(())
     }
 
-    /// Removes the jobs that retired after `position`, which reads all of them. Jobs deleted since then stay deleted.
+    /// Removes the jobs that retired after `position`, which reads all of them, and the rows that were added after it.
+    /// Jobs deleted since then stay deleted.
     fn rewind(&self, position: Position) -> io::Result<()> {
         self.write(true)?;
         let _writing = lock(&self.0.writing);
@@ -251,20 +289,21 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Adopts a state that was loaded instead of folded. If no job has ever retired, there is nothing to rebuild.
+    /// Adopts a state that was loaded instead of folded. Without retired jobs or rows, there is nothing to rebuild.
     ///
     /// # Errors
     /// As for [`RetiredJobs::record`].
     pub(super) fn adopt(&self, world: &World) -> io::Result<()> {
         let own = lock(&self.0.queue).position.head;
-        let is_irrelevant = !world.jobs.has_retired_any() && own.events < world.head.events;
+        let is_irrelevant = !world.jobs.has_records_on_disk() && own.events < world.head.events;
         // A state that was loaded has no changes, so this only checks or advances the position.
         self.record(if is_irrelevant { own } else { world.head }, world)
     }
 
     /// Writes the queued changes if there are too many of them.
     pub(super) fn relieve(&self) -> io::Result<()> {
-        if self.queued_count() >= QUEUED_MAX { self.write(true) } else { Ok(()) }
+        let row_bytes = lock(&self.0.queue).row_bytes;
+        if self.queued_count() >= QUEUED_MAX || row_bytes >= QUEUED_ROW_BYTES_MAX { self.write(true) } else { Ok(()) }
     }
 
     /// Makes the projection durable up to `head` at least.
@@ -279,12 +318,21 @@ impl RetiredJobs {
     fn write(&self, is_durable: bool) -> io::Result<()> {
         let is_durable = is_durable || self.0.path.is_none();
         let _writing = lock(&self.0.writing);
-        let Queue { position, changes } = lock(&self.0.queue).clone();
+        let Queue { position, changes, .. } = lock(&self.0.queue).clone();
         self.change(|database| tables::write(database, position, &changes, is_durable))?;
         if is_durable {
-            lock(&self.0.queue).changes.drain(..changes.len());
+            lock(&self.0.queue).drop_upto(position.head.events);
         }
         Ok(())
+    }
+
+    /// Purges some rows of deleted jobs, and returns whether there were any. It does not reopen a closed database.
+    fn purge(&self) -> io::Result<bool> {
+        let _writing = lock(&self.0.writing);
+        if lock(&self.0.database).is_none() {
+            return Ok(false);
+        }
+        self.change(|database| tables::purge(database, PURGED_ROWS_MAX))
     }
 
     /// Runs a write transaction. After a failure, the file is closed so that the next access reopens it.
@@ -306,6 +354,7 @@ impl RetiredJobs {
         {
             error!(%error, "failed to write retired jobs; they will be recovered from the log at the next start");
         }
+        let _writing = lock(&self.0.writing);
         self.release();
     }
 
@@ -320,7 +369,7 @@ impl RetiredJobs {
         let _writing = lock(&self.0.writing);
         let position = self.change(|database| tables::import(database, dump))?;
         let mut queue = lock(&self.0.queue);
-        queue.changes.retain(|(events, _)| *events > position.head.events);
+        queue.drop_upto(position.head.events);
         if position.head.events > queue.position.head.events {
             queue.position = position;
         }
@@ -328,12 +377,19 @@ impl RetiredJobs {
     }
 }
 
-/// Writes queued changes until the projection is dropped. Failed writes are retried, since the disk may only be full.
+/// Writes queued changes and purges deleted rows until the projection is dropped. Failed writes are retried, since the
+/// disk may only be full.
 fn write_regularly(shared: &Weak<Shared>) {
     let mut is_failing = false;
     loop {
         std::thread::sleep(WRITE_INTERVAL);
         let Some(jobs) = shared.upgrade().map(RetiredJobs) else { return };
+        for _ in 0..PURGES_MAX {
+            match jobs.purge().inspect_err(|error| error!(%error, "failed to purge the rows of deleted jobs")) {
+                Ok(true) => std::thread::sleep(PURGE_PAUSE),
+                Ok(false) | Err(_) => break,
+            }
+        }
         if jobs.queued_count() == 0 {
             continue;
         }

@@ -1,9 +1,11 @@
-//! Queries over retired jobs. None of them reads more than it returns, apart from a bounded number of index entries.
+//! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
+//! number of index entries, and the rows that a retry has replaced.
 
 use super::tables::{BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure};
-use forge_event::{Credits, JobId, ProjectId, Timestamp};
+use super::tables::{BY_SEQUENCE, ROWS, SOURCES, listed_row, sources_of};
+use forge_event::{Credits, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::JobState;
-use forge_projections::{RetiredJob, World};
+use forge_projections::{RetiredJob, TaskRow, World};
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +14,9 @@ use std::ops::Range;
 
 /// A sequence of job ids, in ascending or descending order.
 pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
+
+/// A sequence of rows, which are read as it is consumed.
+pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
 
 /// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -49,6 +54,54 @@ impl Reader {
 
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
+    }
+
+    /// Returns the jobs whose rows a job has, oldest first: those that it reuses, and itself once it has added one.
+    pub fn row_sources(&self, job: JobId) -> io::Result<Vec<JobId>> {
+        let sources = self.transaction.open_table(SOURCES).map_err(failure)?;
+        Ok(sources_of(&sources, job.0)?.into_iter().map(JobId).collect())
+    }
+
+    /// Returns the row of a task, or `None` if the task has not finished. The job may be open, finished or retired.
+    pub fn row(&self, job: JobId, task: ShardIndex) -> io::Result<Option<TaskRow>> {
+        self.rows(job, task.into()..u64::from(task) + 1, false)?.next().transpose()
+    }
+
+    /// Returns a job's rows for a range of tasks, ordered by task. `0..u64::MAX` scans them all.
+    pub fn rows(&self, job: JobId, tasks: Range<u64>, descending: bool) -> io::Result<Rows> {
+        let table = self.transaction.open_table(ROWS).map_err(failure)?;
+        let mut sources = Vec::new();
+        for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !tasks.is_empty()) {
+            let entries = table.range((source, tasks.start)..(source, tasks.end)).map_err(failure)?;
+            let rows = entries.map(|entry| decode::<TaskRow>(entry.map_err(failure)?.1.value()));
+            let rows = rows.filter(move |row| belongs_to(job, row));
+            let rows: Rows = if descending { Box::new(rows.rev()) } else { Box::new(rows) };
+            sources.push(rows.peekable());
+        }
+        let rank = move |row: &TaskRow| if descending { !row.task } else { row.task };
+        Ok(Box::new(std::iter::from_fn(move || {
+            // An error has no rank, so it is passed on at once.
+            let heads = sources.iter_mut().filter_map(|rows| Some((rows.peek()?.as_ref().ok().map(rank), rows)));
+            heads.min_by_key(|(rank, _)| *rank)?.1.next()
+        })))
+    }
+
+    /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
+    /// a higher number than all of these, so `last + 1..u64::MAX` resumes after the row `last`.
+    pub fn rows_by_completion(&self, job: JobId, sequences: Range<u64>, descending: bool) -> io::Result<Rows> {
+        let index = self.transaction.open_table(BY_SEQUENCE).map_err(failure)?;
+        let table = self.transaction.open_table(ROWS).map_err(failure)?;
+        // A job has all its rows before another one can reuse it, so the sources do not interleave.
+        let mut sources = Vec::new();
+        for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !sequences.is_empty()) {
+            sources.push(index.range((source, sequences.start)..(source, sequences.end)).map_err(failure)?);
+        }
+        let rows = sources.into_iter().flatten().map(move |entry| {
+            let (key, task) = entry.map_err(failure)?;
+            listed_row(&table, (key.value().0, task.value()))
+        });
+        let rows = rows.filter(move |row| belongs_to(job, row));
+        Ok(if descending { Box::new(rows.rev()) } else { Box::new(rows) })
     }
 
     /// Returns the classes that have jobs, of one project or of all.
@@ -149,6 +202,11 @@ impl Reader {
         let keys = entries.take(limit).map(|entry| entry.map(|(key, _)| key.value()).map_err(failure));
         keys.map(|key| key.map(|(_, ended_at, id)| (Timestamp(ended_at), JobId(id)))).collect()
     }
+}
+
+/// Returns whether a row of one of a job's sources is part of its table, which it is unless the job runs that task again.
+fn belongs_to(job: JobId, row: &io::Result<TaskRow>) -> bool {
+    !matches!(row, Ok(row) if row.job != job && !row.has_succeeded)
 }
 
 /// Merges sequences that are all in the same order into one without duplicates. Errors are passed on at once.

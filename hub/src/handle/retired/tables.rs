@@ -1,11 +1,14 @@
 //! The tables of the projection, the transactions that change them, and its dump.
 //!
-//! Only [`JOBS`] and the position are primary. A dump is a sequence of frames: the position, each job in ascending
-//! order, and an empty one. Importing it rebuilds the other tables.
+//! Only [`JOBS`], [`SOURCES`], [`ROWS`] and the position are primary. A dump is a sequence of frames: the position, and
+//! then the entries of each of those tables followed by an empty frame. Importing it rebuilds the other tables.
+//!
+//! A job can have millions of rows, so they are never copied or deleted in one step. A retry refers to the rows of the
+//! jobs that it reuses, and rows that no job refers to any more are purged a few at a time.
 
 use super::{FILE, Position};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
-use forge_projections::{RetiredChange, RetiredJob};
+use forge_projections::{RetiredChange, RetiredJob, TaskRow};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
 };
@@ -13,8 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 
-/// The version of each frame. Increment it when the encoding of [`RetiredJob`] or a table changes.
+/// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
 const VERSION: u8 = 1;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
@@ -35,6 +39,33 @@ pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("bucke
 pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
 /// Each job's project, end time and id.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
+/// Each row by its job and task, in a frame.
+pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
+/// Each row's task by its job and [`TaskRow::sequence`].
+pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("by_sequence");
+/// Each job with a *source*, which is a job whose rows it has: the job itself, or one that it reuses.
+pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
+/// The same pairs with the source first.
+const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
+/// The jobs whose rows have yet to be purged, because they are no longer a source.
+const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
+
+/// Returns the range of all keys that start with a job.
+fn keys_of(job: u64) -> RangeInclusive<(u64, u64)> {
+    (job, 0)..=(job, u64::MAX)
+}
+
+/// Returns a job's sources, oldest first.
+pub fn sources_of(sources: &impl ReadableTable<(u64, u64), ()>, job: u64) -> io::Result<Vec<u64>> {
+    let entries = sources.range(keys_of(job)).map_err(failure)?;
+    entries.map(|entry| entry.map(|(key, _)| key.value().1).map_err(failure)).collect()
+}
+
+/// Returns a row that [`BY_SEQUENCE`] lists.
+pub fn listed_row(rows: &impl ReadableTable<(u64, u64), &'static [u8]>, key: (u64, u64)) -> io::Result<TaskRow> {
+    let bytes = rows.get(key).map_err(failure)?.ok_or_else(|| corrupt("an indexed row is missing"))?;
+    decode(bytes.value())
+}
 
 pub fn corrupt(reason: impl std::fmt::Display) -> io::Error {
     let fix = "stop the node and delete the file to have it rebuilt from the log";
@@ -116,14 +147,48 @@ pub fn write(
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         match change {
             RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,
-            RetiredChange::RemoveJob(job) => tables.remove(job.0)?,
+            RetiredChange::AddRows(rows) => {
+                if let Some(first) = rows.first() {
+                    tables.add_source(first.job.0, first.job.0)?;
+                }
+                rows.iter().try_for_each(|row| tables.add_row(row, &encode(row)))?;
+            }
+            RetiredChange::ReuseRows { job, from } => {
+                for source in sources_of(&tables.sources, from.0)? {
+                    tables.add_source(job.0, source)?;
+                }
+            }
+            RetiredChange::RemoveJob(job) => {
+                tables.remove(job.0)?;
+                tables.remove_sources(job.0)?;
+            }
         }
     }
     drop(tables);
     commit(transaction, position)
 }
 
-/// Removes the jobs that retired after `position`, and makes that the database's position.
+/// Removes up to `count_max` rows that no job has any more, and returns whether there were any.
+pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
+    let garbage = database.begin_read().map_err(failure)?.open_table(GARBAGE).map_err(failure)?;
+    if garbage.first().map_err(failure)?.is_none() {
+        return Ok(false);
+    }
+    drop(garbage);
+    let (transaction, position) = begin(database, true)?;
+    let mut tables = Tables::open(&transaction)?;
+    for _ in 0..count_max {
+        let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
+        match tables.last_row(job)? {
+            Some((sequence, task)) => tables.remove_row(job, sequence, task)?,
+            None => drop(tables.garbage.remove(job).map_err(failure)?),
+        }
+    }
+    drop(tables);
+    commit(transaction, position).map(|()| true)
+}
+
+/// Removes the jobs that retired and the rows that were added after `position`, and makes that the database's position.
 pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     let (transaction, _) = begin(database, true)?;
     let mut tables = Tables::open(&transaction)?;
@@ -135,6 +200,19 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
         }
     }
     later.into_iter().try_for_each(|id| tables.remove(id))?;
+    let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
+    let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
+    for (job, source) in pairs {
+        if job > position.head.events {
+            tables.remove_sources(job)?;
+            continue;
+        }
+        while let Some((sequence, task)) = tables.last_row(source)?
+            && listed_row(&tables.rows, (source, task))?.recorded.0 > position.head.events
+        {
+            tables.remove_row(source, sequence, task)?;
+        }
+    }
     drop(tables);
     commit(transaction, position)
 }
@@ -148,13 +226,30 @@ pub fn export(database: &Database, out: &mut dyn Write) -> io::Result<()> {
         payload(bytes.value()).map_err(corrupt)?;
         out.write_all(bytes.value())?;
     }
-    out.write_all(&frame(VERSION, &[]))
+    let end = frame(VERSION, &[]);
+    out.write_all(&end)?;
+    let users = transaction.open_table(USERS).map_err(failure)?;
+    for entry in users.iter().map_err(failure)? {
+        out.write_all(&encode(&entry.map_err(failure)?.0.value()))?;
+    }
+    out.write_all(&end)?;
+    let (rows, mut previous) = (transaction.open_table(ROWS).map_err(failure)?, None);
+    for entry in users.iter().map_err(failure)? {
+        let (source, _) = entry.map_err(failure)?.0.value();
+        if previous.replace(source) == Some(source) {
+            continue;
+        }
+        for entry in rows.range(keys_of(source)).map_err(failure)? {
+            let (_, bytes) = entry.map_err(failure)?;
+            payload(bytes.value()).map_err(corrupt)?;
+            out.write_all(bytes.value())?;
+        }
+    }
+    out.write_all(&end)
 }
 
 /// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
 pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
-    let malformed =
-        |reason| io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"));
     let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
     let (transaction, stored) = begin(database, true)?;
     if stored.cluster == position.cluster && stored.head.events >= position.head.events {
@@ -166,16 +261,36 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     for table in [BY_CLASS, BUCKETS, CLASSES] {
         transaction.delete_table(table).map_err(failure)?;
     }
+    transaction.delete_table(ROWS).map_err(failure)?;
+    transaction.delete_table(BY_SEQUENCE).map_err(failure)?;
+    transaction.delete_table(GARBAGE).map_err(failure)?;
+    for table in [SOURCES, USERS] {
+        transaction.delete_table(table).map_err(failure)?;
+    }
     let mut tables = Tables::open(&transaction)?;
+    read_entries(dump, |record: RetiredJob, encoded| tables.add(&record, encoded))?;
+    read_entries(dump, |(source, job): (u64, u64), _| tables.add_source(job, source))?;
+    read_entries(dump, |row: TaskRow, encoded| tables.add_row(&row, encoded))?;
+    drop(tables);
+    commit(transaction, position).map(|()| position)
+}
+
+fn malformed(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"))
+}
+
+/// Calls `each` with the value and the bytes of every frame up to the next empty one.
+fn read_entries<T: DeserializeOwned>(
+    dump: &mut dyn Read,
+    mut each: impl FnMut(T, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     loop {
         let bytes = read_frame(dump)?;
         if payload(&bytes).map_err(malformed)?.is_empty() {
-            break;
+            return Ok(());
         }
-        tables.add(&parse(&bytes).map_err(malformed)?, &bytes)?;
+        each(parse(&bytes).map_err(malformed)?, &bytes)?;
     }
-    drop(tables);
-    commit(transaction, position).map(|()| position)
 }
 
 /// Reads one frame without checking it.
@@ -194,6 +309,11 @@ struct Tables<'t> {
     buckets: Table<'t, ClassKey, Sums>,
     classes: Table<'t, ClassKey, Sums>,
     by_end: Table<'t, (u64, u64, u64), ()>,
+    rows: Table<'t, (u64, u64), &'static [u8]>,
+    by_sequence: Table<'t, (u64, u64), u64>,
+    sources: Table<'t, (u64, u64), ()>,
+    users: Table<'t, (u64, u64), ()>,
+    garbage: Table<'t, u64, ()>,
 }
 
 impl<'t> Tables<'t> {
@@ -204,6 +324,11 @@ impl<'t> Tables<'t> {
             buckets: transaction.open_table(BUCKETS).map_err(failure)?,
             classes: transaction.open_table(CLASSES).map_err(failure)?,
             by_end: transaction.open_table(BY_END).map_err(failure)?,
+            rows: transaction.open_table(ROWS).map_err(failure)?,
+            by_sequence: transaction.open_table(BY_SEQUENCE).map_err(failure)?,
+            sources: transaction.open_table(SOURCES).map_err(failure)?,
+            users: transaction.open_table(USERS).map_err(failure)?,
+            garbage: transaction.open_table(GARBAGE).map_err(failure)?,
         })
     }
 
@@ -218,6 +343,44 @@ impl<'t> Tables<'t> {
         let Some(record) = removed.transpose()? else { return Ok(()) };
         self.by_end.remove(end_key(&record)).map_err(failure)?;
         self.adjust_sums(&record, |(count, charged)| (count - 1, charged - record.job.charged))
+    }
+
+    fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
+        let task = u64::from(row.task);
+        self.rows.insert((row.job.0, task), encoded).map_err(failure)?;
+        self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
+    }
+
+    /// Returns the sequence number and the task of the last row that a job added.
+    fn last_row(&self, job: u64) -> io::Result<Option<(u64, u64)>> {
+        let last = self.by_sequence.range(keys_of(job)).map_err(failure)?.next_back().transpose().map_err(failure)?;
+        Ok(last.map(|(key, task)| (key.value().1, task.value())))
+    }
+
+    fn remove_row(&mut self, job: u64, sequence: u64, task: u64) -> io::Result<()> {
+        self.rows.remove((job, task)).map_err(failure)?;
+        self.by_sequence.remove((job, sequence)).map(drop).map_err(failure)
+    }
+
+    fn add_source(&mut self, job: u64, source: u64) -> io::Result<()> {
+        if self.sources.get((job, source)).map_err(failure)?.is_none() {
+            self.sources.insert((job, source), ()).map_err(failure)?;
+            self.users.insert((source, job), ()).map_err(failure)?;
+            self.garbage.remove(source).map_err(failure)?;
+        }
+        Ok(())
+    }
+
+    /// Takes all rows away from a job. Those that no other job has become garbage.
+    fn remove_sources(&mut self, job: u64) -> io::Result<()> {
+        for source in sources_of(&self.sources, job)? {
+            self.sources.remove((job, source)).map_err(failure)?;
+            self.users.remove((source, job)).map_err(failure)?;
+            if self.users.range(keys_of(source)).map_err(failure)?.next().is_none() {
+                self.garbage.insert(source, ()).map_err(failure)?;
+            }
+        }
+        Ok(())
     }
 
     /// Changes the three sums that a job is part of. A sum of no jobs is not stored.

@@ -20,7 +20,7 @@ fn queue(jobs: &RetiredJobs, changes: impl IntoIterator<Item = RetiredChange>) {
     let mut queue = lock(&jobs.0.queue);
     queue.position.head.events += 1;
     let events = queue.position.head.events;
-    queue.changes.extend(changes.into_iter().map(|change| (events, change)));
+    changes.into_iter().for_each(|change| queue.push(events, change));
 }
 
 fn ids(jobs: &RetiredJobs, project: Option<u64>) -> Vec<u64> {

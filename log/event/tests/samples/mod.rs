@@ -41,6 +41,7 @@ fn submitted() -> JobSubmitted {
         allow_wait: true,
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
+        reuses: Some(Reuse { job: JobId(1700), pending: runs(), as_of: EventIndex(1841) }),
     }
 }
 

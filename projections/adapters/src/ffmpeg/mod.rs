@@ -164,7 +164,7 @@ impl Adapter for Ffmpeg {
         3
     }
 
-    fn policy(&self) -> ExecutionPolicy {
+    fn policy(&self, _: &[u8]) -> ExecutionPolicy {
         ExecutionPolicy { reproducibility: Reproducibility::SameBuild, software: &["ffmpeg"], ..ExecutionPolicy::PURE }
     }
 

@@ -148,7 +148,7 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     let is_reproducible =
-        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.policy().is_bit_exact());
+        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.policy(&e.spec).is_bit_exact());
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",

@@ -1,11 +1,11 @@
 //! A fake adapter for tests. Its accumulator counts results and XORs their digests, so it is order-independent.
 
 use core::ops::Range;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Estimate, ExecutionPolicy, Fault, JobProgress, Plan, PlanHints,
-    Reproducibility, ShardCosts, SpecFault, UploadLimit,
+    Reproducibility, ShardCosts, SpecFault, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
 
 #[derive(Debug)]
@@ -20,6 +20,22 @@ pub static VIDEOS: Fake = Fake { version: 2 };
 pub static SERIAL: Fake = Fake { version: 3 };
 /// A version whose input is a manifest.
 pub static LISTING: Fake = Fake { version: 4 };
+/// A version whose shards are tasks. Its spec may have the numbers in [`TASK_OPTIONS`].
+pub static TASKS: Fake = Fake { version: 5 };
+
+/// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last two are 0 or 1.
+pub const TASK_OPTIONS: [&str; 6] = ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic"];
+
+/// Returns the spec of a job with tasks.
+pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
+    let options = TASK_OPTIONS.map(|name| option(name).map_or(String::new(), |n| format!(",\"{name}\":{n}")));
+    format!("{{\"shards\":{shards}{}}}", options.concat()).into_bytes()
+}
+
+/// Returns the result of a task that claims to have run for `ms`.
+pub fn task_result(verdict: TaskVerdict, ms: u32) -> Vec<u8> {
+    [&[verdict as u8][..], &ms.to_le_bytes()].concat()
+}
 
 /// Returns a result that passes validation.
 pub fn good(byte: u8) -> Vec<u8> {
@@ -52,7 +68,10 @@ impl Adapters for Fake {
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        [&ADAPTERS, &VIDEOS, &SERIAL, &LISTING].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
+        [&ADAPTERS, &VIDEOS, &SERIAL, &LISTING, &TASKS]
+            .into_iter()
+            .find(|adapter| adapter.version == version)?
+            .newest(kind)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -69,7 +88,29 @@ impl Adapter for Fake {
         self.version
     }
 
-    fn policy(&self) -> ExecutionPolicy {
+    fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
+        let verdicts = [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::OutOfMemory];
+        match *result {
+            [verdict, a, b, c, d] => TaskOutcome {
+                verdict: verdicts[usize::from(verdict)],
+                duration: DurationMs(u32::from_le_bytes([a, b, c, d]).into()),
+            },
+            _ => TaskOutcome { verdict: TaskVerdict::Succeeded, duration: DurationMs(1000) },
+        }
+    }
+
+    fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
+        if self.version == TASKS.version {
+            let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+            let tasks = TaskPolicy {
+                time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
+                retries: spec["retries"].as_u64().unwrap_or(0) as u16,
+                max_failures: spec["max_failures"].as_u64(),
+                max_memory_bytes: spec["max_mem_gib"].as_u64().map(|gib| gib << 30),
+                network: spec["network"] == 1,
+            };
+            return ExecutionPolicy::of_tasks(tasks, spec["deterministic"] == 1);
+        }
         let is_video = self.version == VIDEOS.version;
         let reproducibility = if is_video { Reproducibility::SameBuild } else { Reproducibility::BitExact };
         ExecutionPolicy { reproducibility, allows_speculation: self.version != SERIAL.version, ..ExecutionPolicy::PURE }
@@ -84,6 +125,9 @@ impl Adapter for Fake {
         };
         let shards = spec.get("shards").and_then(serde_json::Value::as_u64).filter(|n| *n > 0 && *n <= 1 << 32);
         let shards = shards.ok_or_else(|| vec![fault()])?;
+        if self.version == TASKS.version {
+            return Ok(CheckedSpec { spec: task_spec(shards, |name| spec[name].as_u64()), inputs: Vec::new() });
+        }
         let stages = spec.get("stages").and_then(serde_json::Value::as_u64).unwrap_or(1);
         let more = if stages > 1 { format!(",\"stages\":{stages}") } else { String::new() };
         let accumulator = spec.get("accumulator_mib").and_then(serde_json::Value::as_u64);
@@ -161,7 +205,7 @@ impl Adapter for Fake {
 
     fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {
         let fits = match (result, cells_of(spec, plan)) {
-            ([0..=0x7f], None) => true,
+            ([0..=0x7f] | [0..=2, _, _, _, _], None) => true,
             ([0..=0x7f, cells], Some(all)) => u64::from(*cells) == all,
             _ => false,
         };
@@ -189,7 +233,7 @@ struct Mix {
 
 impl Accumulator for Mix {
     fn fold(&mut self, shard: ShardIndex, result: &[u8]) {
-        assert!(matches!(result, [0..=0x7f] | [0..=0x7f, _]), "only validated results should be folded");
+        assert!(matches!(result, [0..=0x7f, ..]), "only validated results should be folded");
         // The accumulator must not depend on where a shard was split.
         if let [_, cells] = result {
             self.count += u64::from(*cells);

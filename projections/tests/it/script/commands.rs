@@ -3,6 +3,7 @@
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::*;
+use forge_projections::adapter::TaskVerdict;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
 fn shards(text: &str) -> (&str, Runs) {
@@ -195,7 +196,13 @@ impl Runner {
             ["returns", what, ..] => {
                 let (job, shards) = shards(what);
                 let byte = command.number("byte", 1) as u8;
-                let bytes = if command.has("bad") { fake::bad() } else { fake::good(byte) };
+                let ms = command.options.get("took").map(|time| milliseconds(time) as u32);
+                let bytes = match () {
+                    () if command.has("bad") => fake::bad(),
+                    () if command.has("failed") => fake::task_result(TaskVerdict::Failed, ms.unwrap_or(1000)),
+                    () if command.has("oom") => fake::task_result(TaskVerdict::OutOfMemory, ms.unwrap_or(1000)),
+                    () => ms.map_or(fake::good(byte), |ms| fake::task_result(TaskVerdict::Succeeded, ms)),
+                };
                 let mut fact = self.hub.received(agent, self.jobs[job], attempt, shards, bytes);
                 if let Event::ResultReceived(e) = &mut fact.event {
                     e.epoch = epoch;
@@ -266,6 +273,10 @@ impl Runner {
         }
         if command.has("serial") {
             job.adapter_version = fake::SERIAL.version;
+        }
+        if command.has("tasks") {
+            let option = |name: &str| command.options.contains_key(name).then(|| command.number(name, 0));
+            (job.adapter_version, job.spec) = (fake::TASKS.version, fake::task_spec(shards, option));
         }
         job.limits.max_credits = command.options.get("max").map(|m| credits(m));
         job.limits.deadline_ms = command.options.get("deadline").map(|d| milliseconds(d));
