@@ -1,5 +1,6 @@
 //! The interface between the agent and the code that runs each kind of shard.
 
+use crate::attempt::Attempt;
 use crate::blobs::ShardBlobs;
 use crate::executors::{BUILT_IN, Kernel};
 use crate::session::ShardEvent;
@@ -70,7 +71,7 @@ pub(crate) struct ShardHost {
     cancelled: Arc<AtomicBool>,
     progress_permille: Arc<AtomicU16>,
     resources: Resources,
-    blobs: Option<ShardBlobs>,
+    attempt: Option<Arc<Attempt>>,
     checkpoints: Option<Checkpoints>,
 }
 
@@ -95,7 +96,8 @@ impl ShardHost {
     pub(crate) fn new(resources: Resources, blobs: Option<ShardBlobs>, checkpoints: Checkpoints) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
-        ShardHost { cancelled, progress_permille: Arc::default(), resources, blobs, checkpoints: Some(checkpoints) }
+        let attempt = Some(Arc::new(Attempt::new(checkpoints.lease, blobs)));
+        ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 
     pub(crate) fn cancel(&self) {
@@ -122,11 +124,11 @@ impl Host for ShardHost {
     }
 
     fn blobs(&self) -> &dyn Blobs {
-        self.blobs.as_ref().map_or(&NoBlobs, |blobs| blobs)
+        self.attempt.as_deref().and_then(Attempt::blobs).map_or(&NoBlobs, |blobs| blobs)
     }
 
     fn extension(&self) -> Option<&dyn Any> {
-        self.blobs.as_ref().map(|blobs| blobs as &dyn Any)
+        self.attempt.as_deref().map(|attempt| attempt as &dyn Any)
     }
 
     fn resources(&self) -> Resources {

@@ -7,6 +7,7 @@
 
 mod activity;
 mod agent;
+pub mod attempt;
 pub mod blobs;
 pub mod capabilities;
 mod config;

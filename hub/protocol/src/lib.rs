@@ -11,6 +11,7 @@ pub mod close;
 pub mod frame;
 pub mod hub;
 pub mod limits;
+pub mod log;
 pub mod message;
 mod run_queue;
 pub mod token;

@@ -13,7 +13,7 @@ mod transfer;
 use crate::{disk, runner};
 use cache::{Cache, Entry};
 use forge_event::Digest;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_projections::adapter::{self, Fault};
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::collections::VecDeque;
@@ -91,11 +91,6 @@ impl ShardBlobs {
     /// Makes transfers stop once `cancelled` is set.
     pub(crate) fn cancelled_by(self, cancelled: Arc<AtomicBool>) -> ShardBlobs {
         ShardBlobs { cancelled, ..self }
-    }
-
-    /// Returns the blobs of a shard that runs on an agent.
-    pub(crate) fn of(host: &dyn Host) -> Option<&ShardBlobs> {
-        host.extension()?.downcast_ref()
     }
 
     /// Returns the directory for temporary files, which is on the same file system as the cache.

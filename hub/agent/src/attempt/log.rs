@@ -1,0 +1,181 @@
+//! The first and the last bytes that a task has printed.
+
+use crate::disk;
+use forge_projections::adapter::Fault;
+use forge_protocol::log::{LogPart, Stream, part_at};
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// A log that keeps more than this moves from memory to an unnamed file.
+const MEMORY_BYTES_MAX: u64 = 1 << 20;
+
+/// A task's standard output and standard error. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Logs(Arc<[Log; 2]>);
+
+impl Logs {
+    /// Creates two logs that keep at most `bytes_max` bytes each, in `folder` if they get large.
+    pub fn new(bytes_max: u64, folder: &Path) -> Logs {
+        Logs(Arc::new([Log::new(bytes_max, folder), Log::new(bytes_max, folder)]))
+    }
+
+    pub fn of(&self, stream: Stream) -> &Log {
+        &self.0[stream as usize]
+    }
+}
+
+/// One stream of a task. Half of its limit is for the first bytes, and the rest is a ring buffer of the latest ones.
+#[derive(Debug)]
+pub struct Log {
+    head_bytes: u64,
+    /// At least 1.
+    tail_bytes: u64,
+    folder: PathBuf,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    written: u64,
+    /// Empty once there is a `file`.
+    memory: Vec<u8>,
+    file: Option<File>,
+}
+
+impl Log {
+    fn new(bytes_max: u64, folder: &Path) -> Log {
+        let (head_bytes, tail_bytes) = (bytes_max / 2, bytes_max.div_ceil(2).max(1));
+        Log { head_bytes, tail_bytes, folder: folder.to_owned(), state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns how many bytes the program has written, including those that were not kept.
+    pub fn written(&self) -> u64 {
+        self.state().written
+    }
+
+    /// Returns the offsets of the bytes that were not kept.
+    pub fn omitted(&self) -> Range<u64> {
+        self.omitted_of(self.written())
+    }
+
+    fn omitted_of(&self, written: u64) -> Range<u64> {
+        let end = written.saturating_sub(self.tail_bytes);
+        if end > self.head_bytes { self.head_bytes..end } else { 0..0 }
+    }
+
+    /// Returns where the byte at `offset` is stored, and how many of the `length` bytes from there are contiguous.
+    fn locate(&self, offset: u64, length: usize) -> (u64, usize) {
+        let position = offset.checked_sub(self.head_bytes).map_or(offset, |at| self.head_bytes + at % self.tail_bytes);
+        (position, (self.head_bytes + self.tail_bytes - position).min(length as u64) as usize)
+    }
+
+    /// Adds what the program has written.
+    ///
+    /// # Errors
+    /// `agent-disk-full` or `scratch-unwritable`.
+    pub fn append(&self, mut bytes: &[u8]) -> Result<(), Fault> {
+        let mut state = self.state();
+        while !bytes.is_empty() {
+            let (position, count) = self.locate(state.written, bytes.len());
+            let written = state.write_at(&bytes[..count], position, &self.folder);
+            written.map_err(|error| disk::fault("scratch-unwritable", "the task's log", &error))?;
+            (state.written, bytes) = (state.written + count as u64, &bytes[count..]);
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes that were kept from `offset` on, up to the omitted ones and to the size limit of a part.
+    ///
+    /// # Errors
+    /// `scratch-unreadable`.
+    pub fn read(&self, offset: u64) -> Result<LogPart, Fault> {
+        let state = self.state();
+        let range = part_at(offset, &self.omitted_of(state.written), state.written);
+        let (mut bytes, mut filled) = (vec![0; (range.end - range.start) as usize], 0);
+        while filled < bytes.len() {
+            let (position, count) = self.locate(range.start + filled as u64, bytes.len() - filled);
+            let read = state.read_at(&mut bytes[filled..filled + count], position);
+            read.map_err(|error| Fault::new("scratch-unreadable", format!("the task's log: {error}")))?;
+            filled += count;
+        }
+        Ok(LogPart { offset: range.start, bytes, written: state.written })
+    }
+
+    /// Returns all the bytes that were kept, in parts.
+    pub fn parts(&self) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+        let mut offset = 0;
+        std::iter::from_fn(move || {
+            let part = self.read(offset);
+            offset = part.as_ref().map_or(u64::MAX, |part| part.offset + part.bytes.len() as u64);
+            Some(part.map(|part| part.bytes)).filter(|part| !part.as_ref().is_ok_and(Vec::is_empty))
+        })
+    }
+}
+
+impl State {
+    fn write_at(&mut self, bytes: &[u8], position: u64, folder: &Path) -> io::Result<()> {
+        let end = position + bytes.len() as u64;
+        if self.file.is_none() && end > MEMORY_BYTES_MAX {
+            fs::create_dir_all(folder)?;
+            let file = tempfile::tempfile_in(folder)?;
+            file.write_all_at(&self.memory, 0)?;
+            (self.file, self.memory) = (Some(file), Vec::new());
+        }
+        if let Some(file) = &self.file {
+            return file.write_all_at(bytes, position);
+        }
+        self.memory.resize(self.memory.len().max(end as usize), 0);
+        self.memory[position as usize..end as usize].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<()> {
+        if let Some(file) = &self.file {
+            return file.read_exact_at(buffer, position);
+        }
+        buffer.copy_from_slice(&self.memory[position as usize..position as usize + buffer.len()]);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_and_last_bytes_are_kept_in_memory_and_on_disk() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let large = MEMORY_BYTES_MAX as usize + 11;
+        for (limit, length, step) in [(10, 10, 3), (10, 11, 1), (11, 1000, 7), (10, 99, 99), (large, 3 * large, 70_001)]
+        {
+            let mut printed = vec![0; length];
+            blake3::Hasher::new().finalize_xof().fill(&mut printed);
+            let log = Log::new(limit as u64, folder.path());
+            printed.chunks(step).for_each(|chunk| log.append(chunk).expect("append"));
+            let tail = length - limit.div_ceil(2);
+            let kept = log.parts().collect::<Result<Vec<_>, _>>().expect("read").concat();
+            assert!(kept == [&printed[..limit / 2], &printed[tail..]].concat(), "{length} bytes, limit {limit}");
+            assert_eq!((log.written(), log.omitted().count()), (length as u64, length - limit));
+            assert_eq!(log.read(limit as u64 / 2).expect("read").offset, tail as u64);
+            assert_eq!(log.state().file.is_some(), limit == large);
+        }
+    }
+
+    #[test]
+    fn reader_that_keeps_up_misses_nothing() {
+        let (log, mut seen) = (Log::new(8, Path::new("unused")), Vec::new());
+        for word in ["one ", "two ", "six ", "a ", "ten"] {
+            log.append(word.as_bytes()).expect("append");
+            seen.extend(log.read(seen.len() as u64).expect("read").bytes);
+        }
+        assert_eq!(seen, b"one two six a ten");
+    }
+}

@@ -1,0 +1,107 @@
+//! What an executor that runs a user's program shares with its agent: the lease, the logs and the output files.
+//!
+//! Such an executor
+//!
+//! 1. finds its [`Attempt`] with [`Attempt::of`],
+//! 2. calls [`Attempt::capture`] before it starts the program, and appends what that prints to the [`Logs`],
+//! 3. calls [`Attempt::attach`] with the output files, and
+//! 4. returns an encoded `TaskResult` that has no logs and no outputs.
+//!
+//! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
+
+mod log;
+
+pub use forge_protocol::log::Stream;
+pub use log::{Log, Logs};
+
+use crate::blobs::ShardBlobs;
+use forge_event::LeaseId;
+use forge_kernels::host::Host;
+use std::fs::File;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+/// A running shard. A [`Host`] provides it as its [extension](Host::extension).
+#[derive(Debug)]
+pub struct Attempt {
+    lease: LeaseId,
+    blobs: Option<ShardBlobs>,
+    logs: OnceLock<Logs>,
+    outputs: Mutex<Vec<OutputFile>>,
+}
+
+/// A file that a task has produced.
+#[derive(Debug)]
+pub struct OutputFile {
+    /// Relative to the task's folder.
+    pub path: String,
+    pub executable: bool,
+    pub contents: Contents,
+}
+
+/// The contents of an [`OutputFile`].
+#[derive(Debug)]
+pub enum Contents {
+    Bytes(Vec<u8>),
+    /// The first `bytes` of a regular file. It may be unlinked, but must not change any more.
+    File {
+        file: File,
+        bytes: u64,
+    },
+}
+
+impl Contents {
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Contents::Bytes(bytes) => bytes.len() as u64,
+            Contents::File { bytes, .. } => *bytes,
+        }
+    }
+}
+
+impl Attempt {
+    pub fn new(lease: LeaseId, blobs: Option<ShardBlobs>) -> Attempt {
+        Attempt { lease, blobs, logs: OnceLock::new(), outputs: Mutex::default() }
+    }
+
+    /// Returns the attempt of a shard that runs on an agent.
+    pub fn of(host: &dyn Host) -> Option<&Attempt> {
+        host.extension()?.downcast_ref()
+    }
+
+    pub fn lease(&self) -> LeaseId {
+        self.lease
+    }
+
+    /// Returns the shard's access to blobs. All shards of an agent share one cache, and one download of each blob.
+    pub fn blobs(&self) -> Option<&ShardBlobs> {
+        self.blobs.as_ref()
+    }
+
+    /// Starts the logs, each of which keeps at most `bytes_max` bytes. The hub can read them from now on.
+    pub fn capture(&self, bytes_max: u64) -> Logs {
+        let folder = || self.blobs().map_or_else(std::env::temp_dir, |blobs| blobs.scratch_folder().to_owned());
+        self.logs.get_or_init(|| Logs::new(bytes_max, &folder())).clone()
+    }
+
+    /// Returns the logs, once they have been [started](Attempt::capture).
+    pub fn logs(&self) -> Option<&Logs> {
+        self.logs.get()
+    }
+
+    /// Sets the task's output files, in the order in which its result lists them.
+    pub fn attach(&self, outputs: Vec<OutputFile>) {
+        *self.outputs.lock().unwrap_or_else(PoisonError::into_inner) = outputs;
+    }
+
+    /// Removes and returns the [attached](Attempt::attach) files.
+    pub fn take_outputs(&self) -> Vec<OutputFile> {
+        std::mem::take(&mut self.outputs.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl ShardBlobs {
+    /// Returns the blobs of a shard that runs on an agent.
+    pub(crate) fn of(host: &dyn Host) -> Option<&ShardBlobs> {
+        Attempt::of(host)?.blobs()
+    }
+}
