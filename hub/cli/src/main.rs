@@ -9,6 +9,7 @@ mod client;
 mod commands;
 mod contexts;
 mod corrections;
+mod each;
 mod fail;
 mod failed_attempts;
 mod idempotency;

@@ -3,7 +3,7 @@
 use super::{Session, blob};
 use crate::client::Request;
 use crate::fail::Failure;
-use crate::spec_arguments;
+use crate::{each, spec_arguments};
 use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
 use forge_adapters::fields::{Kind, Type};
 use forge_api::file::InputFile;
@@ -106,20 +106,8 @@ fn expand(value: &mut Value) -> Result<(), Failure> {
     }
 }
 
-/// Returns the files in a directory or those that match a pattern, in name order and without hidden files.
-fn matches(path: &Path) -> Result<Vec<String>, Failure> {
-    let text = path.to_string_lossy();
-    let pattern = if path.is_dir() { format!("{}/*", glob::Pattern::escape(&text)) } else { text.to_string() };
-    let failure = |reason: &dyn std::fmt::Display| Failure::usage(format!("`@{text}`: {reason}"));
-    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
-    let mut files = Vec::new();
-    for found in glob::glob_with(&pattern, options).map_err(|error| failure(&error))? {
-        let found = found.map_err(|error| failure(&error))?;
-        if found.is_file() {
-            files.push(found.into_os_string().into_string().map_err(|_| failure(&"a file name is not valid UTF-8"))?);
-        }
-    }
-    if files.is_empty() { Err(failure(&"no such file, and no file matches")) } else { Ok(files) }
+fn matches(pattern: &Path) -> Result<Vec<String>, Failure> {
+    each::matches(pattern).map_err(|detail| Failure::usage(format!("`@{}`: {detail}", pattern.display())))
 }
 
 /// Removes a list of files that exceeds its field's limit from `spec`, if the kind accepts a manifest instead.
