@@ -120,6 +120,14 @@ pub trait Blobs {
     /// `blob-missing`.
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault>;
 
+    /// Like [`Blobs::bytes`], for a blob that will not be read. The hub then need not fetch it.
+    ///
+    /// # Errors
+    /// `blob-missing`.
+    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.bytes(digest)
+    }
+
     /// Fills `buffer` from a blob, starting at offset `first`.
     ///
     /// # Errors

@@ -51,6 +51,7 @@ mod schema;
 pub mod shard;
 pub mod submit;
 pub mod sweep;
+pub mod task;
 pub mod task_log;
 pub mod text;
 pub mod verification;

@@ -21,25 +21,7 @@ pub fn day_or_time(text: &str) -> Result<Timestamp, &'static str> {
     time(text).or_else(|_| day()).map_err(|_| "expected a date or timestamp such as 2026-11-23 or 2026-11-23T10:14:03Z")
 }
 
-/// Parses `"90s"`, `"15m"`, `"500ms"`, `"2h"`, `"7d"`.
-///
-/// # Errors
-/// A message describing the expected format.
-pub fn duration(text: &str) -> Result<DurationMs, &'static str> {
-    let expected = "expected an integer with a unit (ms, s, m, h or d), such as \"90s\"";
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let scale = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(expected),
-    };
-    let number: u64 = number.parse().map_err(|_| expected)?;
-    number.checked_mul(scale).map(DurationMs).ok_or(expected)
-}
+pub use forge_adapters::fields::duration::parse as duration;
 
 /// Formats a duration in whole seconds if possible, otherwise in milliseconds: `90s`, `1500ms`.
 pub fn show_duration(span: DurationMs) -> String {

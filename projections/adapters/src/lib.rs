@@ -27,6 +27,7 @@ mod canonical;
 pub mod cat_model;
 mod check_rng;
 pub mod climate_pca;
+pub mod command;
 pub mod encoding;
 pub mod exact_sum;
 pub mod faults;
@@ -65,6 +66,7 @@ static KINDS: &[Registration] = &[
     register::<ffmpeg::result::FfmpegResult>(&ffmpeg::Ffmpeg, ffmpeg::fields::describe),
     register::<climate_pca::result::ClimatePcaResult>(&climate_pca::ClimatePca, climate_pca::fields::describe),
     register::<cat_model::result::CatModelResult>(&cat_model::CatModel, cat_model::fields::describe),
+    register::<command::result::CommandResult>(&command::Command, command::fields::describe),
     register::<null::result::NullResult>(&null::Null, null::fields::describe),
 ];
 

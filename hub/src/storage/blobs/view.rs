@@ -192,6 +192,10 @@ impl Blobs for View<'_> {
         if bytes >= LARGE_BYTES_MIN && self.store.bucket().is_some() { Ok(bytes) } else { self.fetch(digest) }
     }
 
+    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.owned_bytes(digest)
+    }
+
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let mut open = self.open.borrow_mut();
         let at = match open.iter().rposition(|(known, _)| known == digest) {

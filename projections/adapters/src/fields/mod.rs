@@ -25,6 +25,7 @@
 //! assert_eq!(faults[1].detail, "unknown model `american`; expected one of european, asian");
 //! ```
 
+pub mod duration;
 mod parse;
 mod read;
 mod schema;

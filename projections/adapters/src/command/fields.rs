@@ -1,0 +1,166 @@
+//! The fields of a `command` spec, and their limits.
+
+use crate::fields::{Entries, Field, Format, Kind, Type, between, duration, list, optional, required, with_default};
+use alloc::boxed::Box;
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_event::DurationMs;
+use serde_json::{Value, json};
+
+/// Maximum number of tasks in a job.
+pub const TASKS_MAX: u64 = 10_000_000;
+/// Maximum number of parameters, over all axes.
+pub const PARAMETERS_MAX: usize = 256;
+/// Maximum length of the name of a parameter.
+pub const NAME_BYTES_MAX: usize = 64;
+/// Maximum number of values that an axis lists in the spec. Longer lists belong in a table.
+pub const VALUES_MAX: usize = 10_000;
+pub const TIME_LIMIT_MAX: DurationMs = DurationMs(30 * 86_400_000);
+/// How much of each of a task's two streams is kept by default, and at most.
+pub const LOG_BYTES_DEFAULT: u64 = 1 << 20;
+pub const LOG_BYTES_MAX: u64 = 256 << 20;
+/// The memory of a task whose job requires none.
+pub const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
+
+const ARGUMENTS_MAX: usize = 4096;
+const AXES_MAX: usize = 16;
+const PATTERNS_MAX: usize = 32;
+const PATTERN_BYTES_MAX: usize = 255;
+const VARIABLES_MAX: usize = 256;
+const RETRIES_MAX: u64 = 20;
+const BOUND_MAX: u64 = 1_000_000_000_000;
+const MEMORY_BYTES_MAX: u64 = 1 << 50;
+
+/// Returns whether `text` consists of letters, digits and underscores, and does not start with a digit.
+pub(super) fn is_identifier(text: &str) -> bool {
+    text.starts_with(|c: char| !c.is_numeric()) && text.chars().all(|c| c.is_alphanumeric() || c == '_')
+}
+
+/// Returns whether `text` can be the name of a parameter.
+pub fn is_name(text: &str) -> bool {
+    text.len() <= NAME_BYTES_MAX && is_identifier(text)
+}
+
+fn formatted(expected: &'static str, example: &'static str, keywords: Value, accepts: fn(&str) -> bool) -> Type {
+    Type::Formatted(Format { expected, example, accepts, keywords })
+}
+
+fn text() -> Type {
+    formatted("free of NUL characters", "text", json!({"pattern": r"^[^\u0000]*$"}), |text| !text.contains('\0'))
+}
+
+fn name() -> Type {
+    let expected = "1 to 64 letters, digits and underscores, not starting with a digit";
+    formatted(expected, "learning_rate", json!({"minLength": 1, "maxLength": NAME_BYTES_MAX}), is_name)
+}
+
+fn pattern() -> Type {
+    let keywords = json!({"minLength": 1, "maxLength": PATTERN_BYTES_MAX});
+    formatted("1 to 255 bytes long", "plot.png", keywords, |text| (1..=PATTERN_BYTES_MAX).contains(&text.len()))
+}
+
+fn environment() -> Type {
+    let expected = "a variable name of letters, digits and underscores that does not start with FORGE_";
+    let accepts = |name: &str| is_identifier(name) && !name.starts_with("FORGE_");
+    let key = formatted(expected, "PYTHONPATH", json!({"minLength": 1}), accepts);
+    Type::Map(Box::new(Entries { key, value: text(), count_max: VARIABLES_MAX, nullable: false }))
+}
+
+fn time_limit() -> Type {
+    let accepts = |text: &str| duration::parse(text).is_ok_and(|limit| (1..=TIME_LIMIT_MAX.0).contains(&limit.0));
+    formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
+}
+
+fn axis() -> Vec<Field> {
+    let bound = || between(-(BOUND_MAX as f64), BOUND_MAX as f64);
+    vec![
+        optional("name", name(), "The parameter that `values` or the range varies."),
+        optional("values", list(text(), 1..=VALUES_MAX), "The parameter's values."),
+        optional("from", bound(), "First integer of a range."),
+        optional("to", bound(), "End of the range, inclusive."),
+        optional("step", Type::Integer(1..=BOUND_MAX), "Increment of the range; 1 if omitted."),
+        optional(
+            "table",
+            Type::Blob,
+            "A CSV file with a header. Each column is a parameter, and each row one combination of their values.",
+        ),
+    ]
+}
+
+pub fn describe() -> Kind {
+    Kind {
+        name: "command",
+        summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",
+        fields: vec![
+            required(
+                "argv",
+                list(text(), 1..=ARGUMENTS_MAX),
+                "The program and its arguments, which no shell interprets. Placeholders such as `{rate}` are replaced with the task's parameters.",
+            ),
+            with_default(
+                "each",
+                list(Type::Object(axis()), 0..=AXES_MAX),
+                json!([]),
+                "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
+            ),
+            optional(
+                "inputs",
+                Type::Blob,
+                "A JSON manifest of the files that appear, read-only, in each task's folder.",
+            ),
+            with_default(
+                "file_parameters",
+                list(name(), 0..=PARAMETERS_MAX),
+                json!([]),
+                "Parameters whose value is the path of a file or folder in the manifest. Only that task gets it.",
+            ),
+            with_default(
+                "outputs",
+                list(pattern(), 0..=PATTERNS_MAX),
+                json!([]),
+                "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
+            ),
+            with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
+            with_default("time_limit", time_limit(), "1h", "How long one task may run, at most `30d`."),
+            with_default(
+                "retries",
+                Type::Integer(0..=RETRIES_MAX),
+                0,
+                "How many times a task whose program fails is run again.",
+            ),
+            optional(
+                "max_failures",
+                Type::Integer(1..=TASKS_MAX),
+                "Stop the job once this many tasks have failed. By default, all tasks run.",
+            ),
+            optional(
+                "max_memory",
+                Type::Integer(1..=MEMORY_BYTES_MAX),
+                "A task that runs out of memory is run again with twice as much, up to this limit.",
+            )
+            .unit("bytes"),
+            with_default(
+                "network",
+                Type::Boolean,
+                false,
+                "Allow network access. The job then runs only on agents whose owner allows it too.",
+            ),
+            with_default(
+                "deterministic",
+                Type::Boolean,
+                false,
+                "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
+            ),
+            with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
+            with_default(
+                "log_limit",
+                Type::Integer(0..=LOG_BYTES_MAX),
+                LOG_BYTES_DEFAULT,
+                "How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.",
+            )
+            .unit("bytes"),
+        ],
+        variants: vec![],
+        example: json!({"argv": ["echo", "{rate}"], "each": [{"name": "rate", "values": ["0.01", "0.05"]}]}),
+    }
+}

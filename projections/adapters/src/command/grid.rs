@@ -1,0 +1,216 @@
+//! Checks a spec against its tables and input files, for every task, in time linear in the lengths of the axes.
+
+use super::fields::{PARAMETERS_MAX, TASKS_MAX};
+use super::manifest::{self, InputFile};
+use super::pattern::OutputTemplate;
+use super::spec::{Axis, Spec};
+use super::table::Table;
+use super::tasks::{Extent, Layout, Parameter, number, task_seed};
+use super::template::{Source, Template, Unknown, Values};
+use crate::faults::{Faults, excerpt, suggestion};
+use crate::results::format::grouped;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, SpecFault};
+
+/// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
+const ROWS_PER_POLL: u64 = 4096;
+
+/// An axis together with its table.
+struct Dimension<'a> {
+    axis: &'a Axis,
+    table: Option<&'a Table>,
+    rows: u64,
+    /// Its positions among the job's parameters.
+    parameters: Range<usize>,
+}
+
+impl Dimension<'_> {
+    fn row(&self, row: u64) -> Vec<String> {
+        match self.table {
+            Some(table) => table.row(row as usize).map(String::from).collect(),
+            None => self.axis.value(row).into_iter().collect(),
+        }
+    }
+
+    /// Returns the rows that say everything about a path. The integers of a range all behave alike.
+    fn telling_rows(&self) -> Range<u64> {
+        0..if matches!(self.axis, Axis::Range { .. }) { self.rows.min(2) } else { self.rows }
+    }
+
+    /// Returns the words that locate a row, for the start of a message.
+    fn place(&self, row: u64) -> String {
+        format!("{} {}", if self.table.is_some() { "row" } else { "value" }, row + 1)
+    }
+
+    /// Returns [`Parameter::is_numeric`] for each of its parameters.
+    fn numeric(&self) -> Vec<bool> {
+        let mut columns: Vec<Option<bool>> = self.parameters.clone().map(|_| None).collect();
+        let mut observe = |at: usize, value: &str| {
+            if columns[at] != Some(false) && !value.trim().is_empty() {
+                columns[at] = Some(number(value).is_some());
+            }
+        };
+        for row in self.telling_rows() {
+            match self.table {
+                Some(table) => table.row(row as usize).enumerate().for_each(|(at, value)| observe(at, value)),
+                None => observe(0, &self.axis.value(row).unwrap_or_default()),
+            }
+        }
+        columns.into_iter().map(|column| column == Some(true)).collect()
+    }
+}
+
+struct Grid<'a> {
+    spec: &'a Spec,
+    dimensions: Vec<Dimension<'a>>,
+    names: Vec<String>,
+    blobs: &'a dyn Blobs,
+}
+
+/// Checks everything that depends on the parameters. `tables` follow [`Spec::tables`], and `files` are sorted. The
+/// layout does not have the offsets of the tables yet. `blobs` is only asked whether to go on.
+pub(super) fn check(
+    spec: &Spec,
+    tables: &[Table],
+    files: &[InputFile],
+    blobs: &dyn Blobs,
+) -> Result<Layout, Vec<SpecFault>> {
+    let mut faults = Faults::default();
+    let grid = Grid::new(spec, tables, blobs, &mut faults);
+    if !faults.is_empty() {
+        return Err(faults.into_vec());
+    }
+    let arguments = spec.argv.iter().enumerate().map(|(at, text)| (format!("/spec/argv/{at}"), text));
+    for (pointer, text) in arguments.chain(spec.env.iter().map(|(name, text)| (format!("/spec/env/{name}"), text))) {
+        known(Template::parse(text, &grid.names), &pointer, &mut faults);
+    }
+    if spec.argv.first().is_none_or(String::is_empty) {
+        faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
+    }
+    (0..spec.file_parameters.len()).for_each(|at| grid.check_file_parameter(at, files, &mut faults));
+    let is_distinct = (0..spec.outputs.len()).map(|at| grid.check_output(at, &mut faults) == Some(true)).collect();
+    let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
+    let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
+    let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
+    faults.finish(Some(Layout { parameters: parameters.collect(), extents: extents.collect(), is_distinct }))
+}
+
+fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
+    parsed.map_err(|Unknown { detail, fix }| faults.add(pointer, "unknown-placeholder", detail, &fix)).ok()
+}
+
+impl<'a> Grid<'a> {
+    fn new(spec: &'a Spec, tables: &'a [Table], blobs: &'a dyn Blobs, faults: &mut Faults) -> Grid<'a> {
+        let (mut tables, mut dimensions, mut names) = (tables.iter(), Vec::new(), Vec::<String>::new());
+        for (at, axis) in spec.each.iter().enumerate() {
+            let first = names.len();
+            let (table, rows) = match axis.inline() {
+                Some((name, rows)) => {
+                    names.push(name.into());
+                    (None, rows)
+                }
+                None => {
+                    let table = tables.next().expect("every table of the spec has been read");
+                    names.extend_from_slice(table.columns());
+                    (Some(table), table.row_count() as u64)
+                }
+            };
+            if let Some(name) = names[first..].iter().find(|name| names[..first].contains(name)) {
+                let detail = format!("an earlier axis already has a parameter named `{name}`");
+                faults.add(format!("/spec/each/{at}"), "duplicate-parameter", detail, "rename one of them");
+            }
+            dimensions.push(Dimension { axis, table, rows, parameters: first..names.len() });
+        }
+        if names.len() > PARAMETERS_MAX {
+            let detail = format!("{} parameters exceed the limit of {PARAMETERS_MAX}", names.len());
+            faults.add("/spec/each", "too-many-parameters", detail, "remove the columns that the command does not use");
+        }
+        if dimensions.iter().map(|dimension| dimension.rows).fold(1, u64::saturating_mul) > TASKS_MAX {
+            let lengths: Vec<String> = dimensions.iter().map(|dimension| grouped(dimension.rows)).collect();
+            let detail = format!("{} tasks exceed the limit of {}", lengths.join(" × "), grouped(TASKS_MAX));
+            faults.add("/spec/each", "too-many-tasks", detail, "do more work in each task, or split the job");
+        }
+        Grid { spec, dimensions, names, blobs }
+    }
+
+    /// Returns `None` once the hub has stopped the work.
+    fn poll(&self, row: u64, faults: &mut Faults) -> Option<()> {
+        let wanted = if row.is_multiple_of(ROWS_PER_POLL) { self.blobs.ensure_wanted() } else { Ok(()) };
+        wanted.map_err(|fault| faults.add_file("/spec", fault.into())).ok()
+    }
+
+    /// Checks that every value of a file parameter is an input.
+    fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) {
+        let (name, pointer) = (&self.spec.file_parameters[at], format!("/spec/file_parameters/{at}"));
+        let Some(parameter) = self.names.iter().position(|known| known == name) else {
+            let names: Vec<&str> = self.names.iter().map(String::as_str).collect();
+            let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
+            return faults.add(pointer, "unknown-parameter", format!("there is no parameter named `{name}`"), &fix);
+        };
+        for dimension in self.dimensions.iter().filter(|dimension| dimension.parameters.contains(&parameter)) {
+            for row in 0..dimension.rows {
+                if self.poll(row, faults).is_none() {
+                    return;
+                }
+                let value = &dimension.row(row)[parameter - dimension.parameters.start];
+                if manifest::named(files, value).is_empty() {
+                    let detail = format!(
+                        "{}: `{name}` is {:?}, which is not among the inputs",
+                        dimension.place(row),
+                        excerpt(value)
+                    );
+                    return faults.add(
+                        pointer,
+                        "input-missing",
+                        detail,
+                        "add the file or folder to the inputs, or correct the value",
+                    );
+                }
+            }
+        }
+    }
+
+    /// Checks that an output pattern is a safe path, varying one axis at a time from the first task. Returns whether it
+    /// differs between all rows of every axis.
+    fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
+        let pointer = format!("/spec/outputs/{at}");
+        let output = known(OutputTemplate::parse(&self.spec.outputs[at], &self.names), &pointer, faults)?;
+        let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
+            Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),
+            Err((text, why)) => {
+                let detail = format!("{}output {:?} {why}", place(), excerpt(&text));
+                faults.add(
+                    &*pointer,
+                    "unsafe-path",
+                    detail,
+                    "use a path inside the task's folder, such as `plots/*.png`",
+                );
+                None
+            }
+        };
+        let parameters = self.dimensions.iter().flat_map(|dimension| dimension.row(0)).collect();
+        let first = Values { task: 0, seed: task_seed(self.spec.seed, 0), parameters };
+        hash(&first, &String::new, faults)?;
+        let mut is_distinct = true;
+        for dimension in &self.dimensions {
+            let is_used = |source| matches!(source, Source::Parameter(at) if dimension.parameters.contains(&at));
+            if !output.0.sources().any(is_used) {
+                is_distinct &= dimension.rows == 1;
+                continue;
+            }
+            let (mut values, mut hashes) = (first.clone(), Vec::with_capacity(dimension.telling_rows().end as usize));
+            for row in dimension.telling_rows() {
+                self.poll(row, faults)?;
+                values.parameters.splice(dimension.parameters.clone(), dimension.row(row));
+                hashes.push(hash(&values, &|| format!("{}: ", dimension.place(row)), faults)?);
+            }
+            hashes.sort_unstable();
+            is_distinct &= hashes.windows(2).all(|pair| pair[0] != pair[1]);
+        }
+        Some(is_distinct || output.0.sources().any(|source| matches!(source, Source::Task | Source::Seed)))
+    }
+}

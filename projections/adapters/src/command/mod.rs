@@ -1,0 +1,150 @@
+//! The `command` kind: the user's own program, run once for each combination of parameters. Task n is shard n.
+//!
+//! A client writes a [`Spec`] and a manifest of [`InputFile`]s, and can [`validate`] them before it uploads anything. An
+//! agent gets a [`Payload`], loads the job's [`Program`] once, runs the task's [`Invocation`] and returns a
+//! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
+
+pub(crate) mod fields;
+mod grid;
+mod manifest;
+mod path;
+mod pattern;
+mod plan;
+mod program;
+pub mod result;
+mod spec;
+mod table;
+mod task_result;
+mod tasks;
+mod template;
+pub mod verify;
+
+pub use fields::{
+    LOG_BYTES_DEFAULT, LOG_BYTES_MAX, MEMORY_BYTES_DEFAULT, TASKS_MAX, TIME_LIMIT_MAX, VALUES_MAX, is_name,
+};
+pub use manifest::{INPUTS_MAX, InputFile, MANIFEST_BYTES_MAX};
+pub use path::{PATH_BYTES_MAX, check_path, collision};
+pub use pattern::Pattern;
+pub use plan::{plan, validate};
+pub use program::{Invocation, Payload, Program};
+pub use spec::{Axis, Spec};
+pub use table::{TABLE_BYTES_MAX, Table};
+pub use task_result::{
+    FIELDS_BYTES_MAX, Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, Output, Slice, TaskResult, fields_of,
+    outputs_fit,
+};
+pub use tasks::{Parameter, Tasks, number};
+
+use crate::canonical::{canonical, parse_checked};
+use crate::faults::Faults;
+use crate::json;
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_event::{Digest, ShardIndex};
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault, UploadLimit,
+};
+use result::Counter;
+use serde_json::Value;
+use tasks::PlanHead;
+
+/// The name of the kind.
+pub const KIND: &str = "command";
+/// Maximum total size of a task's output files. The project's blob quota applies as well.
+pub const OUTPUT_BYTES_MAX: u64 = 1 << 40;
+/// Maximum size of a pack of other tasks' logs and outputs that an agent may upload under one task's lease.
+pub const PACK_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Command;
+
+impl Adapter for Command {
+    fn kind(&self) -> &'static str {
+        KIND
+    }
+
+    fn version(&self) -> u16 {
+        1
+    }
+
+    fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
+        let mut faults = Faults::default();
+        let read = Spec::read(spec, &mut faults);
+        if shard_cells.is_some() {
+            faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to commands", "remove it");
+        }
+        let read = faults.finish(read)?;
+        let inputs: BTreeSet<Digest> = read.tables().chain(read.inputs).collect();
+        Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
+    }
+
+    fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
+        plan::check_inputs(&parse_checked(spec), blobs)
+    }
+
+    fn manifest(&self, spec: &[u8]) -> Option<Digest> {
+        parse_checked::<Spec>(spec).inputs
+    }
+
+    fn listed_inputs(&self, manifest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
+        plan::listed_inputs(manifest, blobs)
+    }
+
+    fn plan(&self, past: &JobProgress<'_>, _hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        plan::plan(past.spec, Vec::new(), blobs)
+    }
+
+    fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
+        plans.first().map_or_else(Metadata::new, |plan| json::object([("tasks", PlanHead::of(plan).tasks.into())]))
+    }
+
+    fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
+        Payload { program: PlanHead::of(plan).program, task: shard }.encode()
+    }
+
+    fn shard_blobs(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
+        vec![PlanHead::of(plan).program.digest]
+    }
+
+    fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
+        let PlanHead { log_limit, has_outputs, .. } = PlanHead::of(plan);
+        let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX, OUTPUTS_MAX as u64) } else { (0, 0) };
+        // The two logs and a pack.
+        UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
+    }
+
+    fn check_result(&self, spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
+        verify::check_result(spec, plan, result)
+    }
+
+    fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
+        let result = TaskResult::decode(result).unwrap_or_default();
+        let digests: BTreeSet<Digest> = result.slices().map(|slice| slice.digest).collect();
+        digests.into_iter().collect()
+    }
+
+    fn check_blobs(
+        &self,
+        spec: &[u8],
+        plan: &[u8],
+        shard: ShardIndex,
+        result: &[u8],
+        blobs: &dyn Blobs,
+    ) -> Result<u32, Fault> {
+        verify::check_blobs(spec, plan, shard, result, blobs)
+    }
+
+    fn accumulators_are_small(&self) -> bool {
+        true
+    }
+
+    fn new_accumulator(&self, _spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator> {
+        Box::new(Counter { tasks: PlanHead::of(plan).tasks, folded: 0 })
+    }
+
+    fn decode_accumulator(&self, _spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
+        Some(Box::new(Counter::decode(PlanHead::of(plan).tasks, bytes)?))
+    }
+}

@@ -1,0 +1,62 @@
+//! The paths of inputs and outputs, which must stay inside the folder that they are joined to.
+
+/// Maximum length of a path.
+pub const PATH_BYTES_MAX: usize = 1024;
+/// Maximum length of one component, as on most file systems.
+const COMPONENT_BYTES_MAX: usize = 255;
+
+/// Checks that a path is relative and normalized, and can be created inside any folder.
+///
+/// # Errors
+/// What is wrong, as a predicate such as "is absolute".
+pub fn check_path(path: &str) -> Result<(), &'static str> {
+    let components = || path.split('/');
+    Err(match () {
+        () if path.is_empty() => "is empty",
+        () if path.len() > PATH_BYTES_MAX => "is longer than 1,024 bytes",
+        () if path.starts_with('/') => "is absolute",
+        () if path.contains(|c: char| c.is_control() || c == '\\') => "contains a control character or a backslash",
+        () if components().any(|name| name == "..") => "contains `..`",
+        () if components().any(|name| matches!(name, "" | ".")) => "has an empty or `.` component",
+        () if components().any(|name| name.len() > COMPONENT_BYTES_MAX) => "has a component longer than 255 bytes",
+        () => return Ok(()),
+    })
+}
+
+/// Returns two files that cannot both exist: they have the same path, or the first is a folder of the second.
+///
+/// `files` must be sorted by `path`.
+pub fn collision<T>(files: &[T], path: impl Fn(&T) -> &str) -> Option<(&T, &T)> {
+    let duplicate = files.windows(2).find(|pair| path(&pair[0]) == path(&pair[1])).map(|pair| (&pair[0], &pair[1]));
+    duplicate.or_else(|| files.iter().find_map(|file| Some((file, below(files, path(file), &path).first()?))))
+}
+
+/// Returns the files inside a folder, at any depth. `files` must be sorted by `path`.
+pub(super) fn below<'f, T>(files: &'f [T], folder: &str, path: impl Fn(&T) -> &str) -> &'f [T] {
+    let prefix = alloc::format!("{folder}/");
+    let rest = &files[files.partition_point(|file| path(file) < prefix.as_str())..];
+    &rest[..rest.partition_point(|file| path(file).starts_with(prefix.as_str()))]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::string::String;
+
+    #[test]
+    fn only_paths_that_stay_inside_are_accepted() {
+        for path in ["a", ".hidden", "a b/..c/d..", "-rf", "Föhn/1.nc"] {
+            assert_eq!(check_path(path), Ok(()), "{path}");
+        }
+        for path in ["", "/a", "..", "a/../b", "./a", "a//b", "a/", "a\0", "a\nb", r"..\a", &"x".repeat(256)] {
+            assert!(check_path(path).is_err(), "{path:?}");
+        }
+    }
+
+    #[test]
+    fn file_collides_with_a_folder_that_does_not_follow_it_directly() {
+        let paths = ["a", "a.txt", "a/b"].map(String::from);
+        assert_eq!(collision(&paths, String::as_str), Some((&paths[0], &paths[2])));
+        assert_eq!(collision(&paths[1..], String::as_str), None);
+    }
+}

@@ -1,0 +1,253 @@
+//! Output patterns: a file, a folder or a glob.
+
+use super::path::{PATH_BYTES_MAX, check_path};
+use super::template::{Part, Template, Unknown, Values};
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::fmt;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Token {
+    Char(char),
+    /// `[a-z]`, or `[!a-z]` if negated. `?` is a negated empty class. Never matches `/`.
+    Class {
+        ranges: Vec<(char, char)>,
+        is_negated: bool,
+    },
+    /// `*`: any text without `/`.
+    Star,
+    /// `**`: any text.
+    Anything,
+    /// `**/`: any number of folders, including none.
+    Folders,
+}
+
+/// The outputs that one entry of the spec's `outputs` declares for one task.
+///
+/// Only the spec can contain wildcards. The value of a placeholder always matches literally.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::command::Pattern;
+///
+/// let pattern = Pattern::new("plots/*.png");
+/// assert!(pattern.matches("plots/a.png") && !pattern.matches("plots/old/a.png"));
+/// assert!(Pattern::new("plots").matches("plots/old/a.png"));
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Pattern {
+    text: String,
+    tokens: Vec<Token>,
+}
+
+impl Pattern {
+    /// Parses a pattern that has no placeholders.
+    pub fn new(text: &str) -> Pattern {
+        let mut pattern = Pattern::default();
+        pattern.push_glob(text);
+        pattern
+    }
+
+    /// Returns the pattern as written, with its placeholders substituted. Unless it is a glob, this is a safe path.
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    pub fn is_glob(&self) -> bool {
+        self.tokens.iter().any(|token| !matches!(token, Token::Char(_)))
+    }
+
+    /// Returns whether the pattern matches this path or one of the folders that it is in.
+    pub fn matches(&self, path: &str) -> bool {
+        if !self.is_glob() {
+            return path.strip_prefix(self.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        }
+        let path: Vec<char> = path.chars().collect();
+        let ends = self.tokens.iter().fold(start(&path), |ends, token| advance(ends, token, &path));
+        ends.iter().enumerate().any(|(at, is_end)| *is_end && path.get(at).is_none_or(|next| *next == '/'))
+    }
+
+    /// Returns whether the pattern can match anything inside this folder, which otherwise need not be searched.
+    pub fn may_match_below(&self, folder: &str) -> bool {
+        let path: Vec<char> = folder.chars().chain(['/']).collect();
+        let mut ends = start(&path);
+        let is_reached = self.tokens.iter().any(|token| {
+            ends = advance(core::mem::take(&mut ends), token, &path);
+            ends[path.len()]
+        });
+        is_reached || self.matches(folder)
+    }
+
+    fn push_glob(&mut self, mut rest: &str) {
+        self.text.push_str(rest);
+        while let Some(next) = rest.chars().next() {
+            let (token, bytes) = match next {
+                '*' if rest.starts_with("**/") => (Token::Folders, 3),
+                '*' if rest.starts_with("**") => (Token::Anything, 2),
+                '*' => (Token::Star, 1),
+                '?' => (Token::Class { ranges: Vec::new(), is_negated: true }, 1),
+                '[' => class(rest).unwrap_or((Token::Char('['), 1)),
+                _ => (Token::Char(next), next.len_utf8()),
+            };
+            self.tokens.push(token);
+            rest = &rest[bytes..];
+        }
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Parses the class at the start of `text`, and returns it with its length in bytes.
+fn class(text: &str) -> Option<(Token, usize)> {
+    let (inner, _) = text[1..].split_once(']')?;
+    let members: Vec<char> = inner.strip_prefix('!').unwrap_or(inner).chars().collect();
+    let (mut ranges, mut rest) = (Vec::new(), &members[..]);
+    while let [first, after @ ..] = rest {
+        let (last, after) = if let ['-', last, after @ ..] = after { (last, after) } else { (first, after) };
+        ranges.push((*first, *last));
+        rest = after;
+    }
+    (!ranges.is_empty()).then(|| (Token::Class { ranges, is_negated: inner.starts_with('!') }, inner.len() + 2))
+}
+
+fn start(path: &[char]) -> Vec<bool> {
+    let mut ends = vec![false; path.len() + 1];
+    ends[0] = true;
+    ends
+}
+
+/// Given the positions in `path` at which a match of the tokens so far can end, returns those after one more token.
+/// Unlike backtracking, this takes linear time whatever the pattern.
+fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
+    // Whether the previous position, or any earlier one, was an end before this token.
+    let (mut previous, mut earlier) = (ends[0], ends[0]);
+    ends[0] &= !matches!(token, Token::Char(_) | Token::Class { .. });
+    for (at, c) in path.iter().enumerate() {
+        let here = ends[at + 1];
+        ends[at + 1] = match token {
+            Token::Char(wanted) => previous && c == wanted,
+            Token::Class { ranges, is_negated } => {
+                previous && *c != '/' && ranges.iter().any(|(first, last)| (first..=last).contains(&c)) != *is_negated
+            }
+            Token::Star => here || (ends[at] && *c != '/'),
+            Token::Anything => here || earlier,
+            Token::Folders => here || (earlier && *c == '/'),
+        };
+        (previous, earlier) = (here, earlier || here);
+    }
+    ends
+}
+
+/// An entry of the spec's `outputs`.
+#[derive(Clone, Debug)]
+pub(super) struct OutputTemplate(pub Template);
+
+impl OutputTemplate {
+    /// Accepts `./plot.png` and `plots/` as well.
+    pub fn parse(text: &str, names: &[String]) -> Result<OutputTemplate, Unknown> {
+        let text = text.strip_prefix("./").unwrap_or(text);
+        Template::parse(text.strip_suffix('/').unwrap_or(text), names).map(OutputTemplate)
+    }
+
+    /// Returns the pattern of one task.
+    ///
+    /// # Errors
+    /// The pattern, possibly truncated, and why it is not a safe path.
+    pub fn pattern(&self, values: &Values) -> Result<Pattern, (String, &'static str)> {
+        let (mut pattern, mut is_here) = (Pattern::default(), false);
+        for part in &self.0.0 {
+            match part {
+                _ if pattern.text.len() > PATH_BYTES_MAX => break,
+                // `{file.dir}/` stands for nothing if the file is in no folder.
+                Part::Text(text) if is_here && text.starts_with('/') => {
+                    pattern.text.pop();
+                    pattern.tokens.pop();
+                    pattern.push_glob(&text[1..]);
+                }
+                Part::Text(text) => pattern.push_glob(text),
+                Part::Placeholder(..) => {
+                    let value = part.render(values);
+                    is_here = value == "." && (pattern.text.is_empty() || pattern.text.ends_with('/'));
+                    pattern.text.push_str(&value);
+                    pattern.tokens.extend(value.chars().map(Token::Char));
+                }
+            }
+        }
+        match check_path(&pattern.text) {
+            Ok(()) => Ok(pattern),
+            Err(why) => Err((pattern.text, why)),
+        }
+    }
+
+    /// Returns a pattern that matches the outputs of every task, for when the parameters are not at hand.
+    pub fn of_any_task(&self) -> Pattern {
+        let mut pattern = Pattern::default();
+        for part in &self.0.0 {
+            match part {
+                Part::Text(text) if text.starts_with('/') && pattern.tokens.last() == Some(&Token::Anything) => {
+                    pattern.tokens.pop();
+                    pattern.tokens.push(Token::Folders);
+                    pattern.push_glob(&text[1..]);
+                }
+                Part::Text(text) => pattern.push_glob(text),
+                Part::Placeholder(..) => pattern.tokens.push(Token::Anything),
+            }
+        }
+        pattern
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn globs_match_files_and_the_contents_of_folders() {
+        for (pattern, matching, other) in [
+            ("out", "out/a/b", "output"),
+            ("*.png", ".a.png", "plots/a.png"),
+            ("run*", "run1/log", "a/run1"),
+            ("**/*.csv", "a.csv", "a.csv.gz"),
+            ("a/**/b", "a/x/y/b", "a/xb"),
+            ("f?[0-9][!a]", "fé7b", "f/7b"),
+            ("a[", "a[", "a"),
+        ] {
+            let pattern = Pattern::new(pattern);
+            assert!(pattern.matches(matching) && !pattern.matches(other), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn only_folders_that_can_hold_a_match_are_searched() {
+        let searched = |pattern| ["a", "a/b", "c"].map(|folder| Pattern::new(pattern).may_match_below(folder));
+        assert_eq!(searched("*.png"), [false, false, false]);
+        assert_eq!(searched("a/*.png"), [true, false, false]);
+        assert_eq!(searched("a"), [true, true, false]);
+        assert_eq!(searched("**/*.png"), [true, true, true]);
+    }
+
+    #[test]
+    fn folder_of_a_file_may_be_none() {
+        let template = OutputTemplate::parse("out/{f.dir}/log", &["f".into()]).expect("a known placeholder");
+        for (value, path) in [("a", "out/log"), ("x/y/a", "out/x/y/log")] {
+            let pattern = template.pattern(&Values { task: 0, seed: 0, parameters: vec![value.into()] });
+            assert_eq!(pattern, Ok(Pattern::new(path)));
+            assert!(template.of_any_task().matches(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn values_are_never_wildcards_or_escapes() {
+        let template = OutputTemplate::parse("./{f.dir}/{f.stem}.*", &["f".into()]).expect("a known placeholder");
+        let of = |value: &str| template.pattern(&Values { task: 0, seed: 0, parameters: vec![value.into()] });
+        let pattern = of("[a]*.tif").expect("a safe path");
+        assert!(pattern.matches("[a]*.json") && !pattern.matches("ab.json"), "{pattern}");
+        assert!(template.of_any_task().matches("[a]*.json") && !template.of_any_task().matches("json"));
+        assert_eq!(of("../x.tif"), Err(("../x.*".into(), "contains `..`")));
+    }
+}

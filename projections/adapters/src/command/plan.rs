@@ -1,0 +1,168 @@
+//! Validates a job's files, and writes the one blob from which agents and the REST API learn about its tasks.
+//!
+//! The blob has each table's text followed by the offsets of its rows, and then the encoded program.
+
+use super::fields::TASKS_MAX;
+use super::grid;
+use super::manifest::{self, InputFile, MANIFEST_BYTES_MAX};
+use super::program::Stored;
+use super::spec::{Axis, Spec};
+use super::table::{TABLE_BYTES_MAX, Table};
+use super::task_result::Slice;
+use super::tasks::{Layout, PlanHead};
+use crate::canonical::{canonical, parse_checked};
+use crate::encoding::encode;
+use crate::faults::{Faults, FileFault};
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, NoBlobs, Plan, SpecFault};
+
+const INPUTS: &str = "/spec/inputs";
+/// Size of the parts in which a table is written.
+const PART_BYTES: usize = 1 << 20;
+/// Memory per byte of a manifest, for its text, its entries and their encoding.
+const MANIFEST_FACTOR: u64 = 6;
+const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use smaller tables or fewer input files" };
+
+/// Runs all of the hub's checks on a spec whose files have not been uploaded yet, and returns its number of tasks.
+///
+/// `tables` has the contents of each of [`Spec::tables`], and `files` the entries of the manifest. No digest is looked at.
+///
+/// # Errors
+/// The faults that a submission would be rejected with.
+///
+/// # Panics
+/// If there are fewer `tables` than the spec has.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::command::{Axis, Spec, validate};
+///
+/// let each = vec![Axis::Range { name: "rate".into(), from: 1, to: 9, step: 2 }];
+/// let spec = |argument: &str| Spec { argv: vec!["echo".into(), argument.into()], each: each.clone(), ..Spec::default() };
+/// assert_eq!(validate(&spec("{rate}"), &[], &[]), Ok(5));
+///
+/// let faults = validate(&spec("{rat}"), &[], &[]).expect_err("a misspelled placeholder");
+/// assert_eq!(faults[0].fix.as_deref(), Some("did you mean `rate`?"));
+/// ```
+pub fn validate(spec: &Spec, tables: &[&[u8]], files: &[InputFile]) -> Result<u64, Vec<SpecFault>> {
+    let mut faults = Faults::default();
+    let read = Spec::read(&serde_json::to_value(spec).expect("specs serialize to JSON"), &mut faults);
+    let spec = faults.finish(read)?;
+    check_table_bytes(tables.iter().map(|table| table.len() as u64).sum())?;
+    let tables = tables.iter().map(|table| Table::parse(table));
+    Ok(Checked::new(&spec, tables, Ok(files.to_vec()), &NoBlobs)?.task_count())
+}
+
+/// A job's files, which have passed all checks.
+struct Checked {
+    tables: Vec<Table>,
+    files: Vec<InputFile>,
+    layout: Layout,
+}
+
+impl Checked {
+    fn new(
+        spec: &Spec,
+        tables: impl Iterator<Item = Result<Table, FileFault>>,
+        files: Result<Vec<InputFile>, FileFault>,
+        blobs: &dyn Blobs,
+    ) -> Result<Checked, Vec<SpecFault>> {
+        let mut faults = Faults::default();
+        let axes = spec.each.iter().enumerate().filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
+        let tables: Vec<Table> = axes
+            .zip(tables)
+            .filter_map(|((at, _), table)| {
+                table.map_err(|fault| faults.add_file(&format!("/spec/each/{at}/table"), fault)).ok()
+            })
+            .collect();
+        let files = files.and_then(manifest::sorted).map_err(|fault| faults.add_file(INPUTS, fault)).ok();
+        let files = faults.finish(files)?;
+        let layout = grid::check(spec, &tables, &files, blobs)?;
+        Ok(Checked { tables, files, layout })
+    }
+
+    /// Reads the spec's tables and manifest, and adds `more` to the latter.
+    fn read(spec: &Spec, more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
+        // A blob that is missing is reported when it is read.
+        let size = |digest: Digest| blobs.stat(&digest).unwrap_or(0);
+        let table_bytes = spec.tables().map(size).fold(0, u64::saturating_add);
+        check_table_bytes(table_bytes)?;
+        let listed_bytes = spec.inputs.map_or(0, size).min(MANIFEST_BYTES_MAX);
+        let more_bytes: usize = more.iter().map(|file| size_of::<InputFile>() + file.path.len()).sum();
+        // A table needs its text twice and its offsets, and the longest one a hash for each row.
+        let bytes = 4 * table_bytes
+            + 12 * (table_bytes / 2).min(TASKS_MAX)
+            + MANIFEST_FACTOR * (listed_bytes + more_bytes as u64);
+        blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
+
+        let files =
+            spec.inputs.map_or(Ok(Vec::new()), |digest| manifest::read(&digest, blobs)).and_then(|mut files| {
+                files.iter().try_for_each(|file| file.check_blob(blobs))?;
+                files.extend(more);
+                Ok(files)
+            });
+        let tables = spec.tables().map(|digest| Table::parse(&blobs.whole(&digest, TABLE_BYTES_MAX)?));
+        Checked::new(spec, tables, files, blobs)
+    }
+
+    fn task_count(&self) -> u64 {
+        self.layout.extents.iter().map(|extent| extent.rows).product()
+    }
+}
+
+fn check_table_bytes(bytes: u64) -> Result<(), Vec<SpecFault>> {
+    if bytes <= TABLE_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = format!("the tables have {bytes} bytes, which exceeds the limit of {} MiB", TABLE_BYTES_MAX >> 20);
+    Err(vec![FileFault::new("blob-too-large", detail, "remove unused columns, or split the job").at("/spec/each")])
+}
+
+pub(super) fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
+    Checked::read(spec, Vec::new(), blobs).map(drop)
+}
+
+/// Returns the blobs that a manifest refers to, in ascending order.
+pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
+    blobs.reserve(MANIFEST_FACTOR * blobs.stat(digest)?.min(MANIFEST_BYTES_MAX), FILES)?;
+    let files = manifest::read(digest, blobs)?;
+    let digests: BTreeSet<Digest> = files.iter().filter(|file| file.bytes > 0).map(|file| file.digest).collect();
+    Ok(digests.into_iter().collect())
+}
+
+/// Plans a job from its canonical spec. `more` is added to its manifest: the outputs of the jobs that it runs after,
+/// whose blobs the job must already hold.
+///
+/// # Errors
+/// The first fault in the spec's files or in `more`, such as `path-collision` or `too-many-inputs`, or any from `blobs`.
+pub fn plan(spec: &[u8], more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+    let spec: Spec = parse_checked(spec);
+    let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {
+        let SpecFault { code, detail, fix, .. } = faults.swap_remove(0);
+        Fault::new(code, [Some(detail), fix].into_iter().flatten().collect::<Vec<_>>().join("; "))
+    })?;
+    let tasks = checked.task_count();
+    let Checked { tables, files, mut layout } = checked;
+    let mut offset = 0;
+    let extents = layout.extents.iter_mut().zip(&spec.each).filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
+    for ((extent, _), table) in extents.zip(&tables) {
+        (extent.text, extent.starts) = (offset, offset + table.text.len() as u64);
+        offset = extent.starts + 4 * table.starts.len() as u64;
+    }
+    let program = encode(&Stored { spec: canonical(&spec), layout: layout.clone(), files });
+    let bytes = program.len() as u64;
+    let parts = tables.iter().flat_map(|table| {
+        let starts = table
+            .starts
+            .chunks(PART_BYTES / 4)
+            .map(|part| part.iter().flat_map(|start| start.to_le_bytes()).collect::<Vec<u8>>());
+        table.text.as_bytes().chunks(PART_BYTES).map(<[u8]>::to_vec).chain(starts)
+    });
+    let (digest, _) = blobs.put(&mut parts.chain([program]).map(Ok))?;
+    let program = Slice { digest, offset, bytes };
+    let head = PlanHead { program, tasks, log_limit: spec.log_limit, has_outputs: !spec.outputs.is_empty() };
+    Ok(Plan { shard_count: tasks, body: encode(&(head, layout)), last: true })
+}

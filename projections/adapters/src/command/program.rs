@@ -1,0 +1,158 @@
+//! What an agent runs: the payload of a shard, the program that all tasks of a job share, and one task's invocation.
+
+use super::manifest::{self, InputFile};
+use super::pattern::Pattern;
+use super::spec::Spec;
+use super::task_result::Slice;
+use super::tasks::{Layout, Tasks};
+use super::template::Template;
+use crate::encoding;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::DurationMs;
+use forge_projections::adapter::{Blobs, Fault};
+use serde::{Deserialize, Serialize};
+
+/// Maximum total size of a task's arguments and of the values in its `env`. Linux allows about twice as much.
+const ARGUMENTS_BYTES_MAX: usize = 1 << 20;
+
+/// The payload of a shard, in about 40 bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Payload {
+    /// The encoded [`Program`]. It is the same for all tasks of a job, so it can be the key of a cache. Its blob also
+    /// holds the job's tables, and ends with it.
+    pub program: Slice,
+    pub task: u32,
+}
+
+impl Payload {
+    pub fn encode(&self) -> Vec<u8> {
+        encoding::encode(self)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Payload> {
+        encoding::decode(bytes)
+    }
+}
+
+/// The encoding of a [`Program`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stored {
+    /// Canonical JSON.
+    pub spec: Vec<u8>,
+    pub layout: Layout,
+    /// Sorted by path.
+    pub files: Vec<InputFile>,
+}
+
+/// What all tasks of a job have in common. Load it once per job.
+#[derive(Clone, Debug)]
+pub struct Program {
+    tasks: Tasks,
+    argv: Vec<Template>,
+    /// In the order of the spec's `env`.
+    env: Vec<Template>,
+    shared: Vec<InputFile>,
+    unshared: Vec<InputFile>,
+}
+
+/// What one task runs.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Invocation {
+    pub task: u32,
+    /// Never empty.
+    pub argv: Vec<String>,
+    /// The spec's `env`, `FORGE_TASK`, `FORGE_SEED` and `FORGE_PARAM_<name>`. The agent adds `FORGE_JOB`,
+    /// `FORGE_ATTEMPT` and its defaults.
+    pub env: Vec<(String, String)>,
+    /// The files that the task gets on top of the [`Program::shared_inputs`], sorted by path.
+    pub inputs: Vec<InputFile>,
+    pub outputs: Vec<Pattern>,
+    pub time_limit: DurationMs,
+    /// In bytes per stream.
+    pub log_limit: u64,
+    pub network: bool,
+}
+
+impl Program {
+    /// Reads the program of a [`Payload`].
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `bad-payload`.
+    pub fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Program, Fault> {
+        let invalid = || Fault::new("bad-payload", format!("blob {} does not contain a program", program.digest));
+        if program.offset.checked_add(program.bytes) != Some(blobs.bytes(&program.digest)?) {
+            return Err(invalid());
+        }
+        let mut bytes = vec![0; program.bytes as usize];
+        blobs.read(&program.digest, program.offset, &mut bytes)?;
+        let decode = || {
+            let Stored { spec, layout, files } = postcard::from_bytes(&bytes).ok()?;
+            let tasks = Tasks::new(serde_json::from_slice(&spec).ok()?, layout, program.digest)?;
+            let names = tasks.names();
+            let parse = |text: &String| Template::parse(text, &names).ok();
+            let argv = tasks.spec().argv.iter().map(parse).collect::<Option<_>>()?;
+            let env = tasks.spec().env.values().map(parse).collect::<Option<_>>()?;
+            // An agent creates these paths, so it does not take the hub's word for them.
+            let (shared, unshared) = manifest::sorted(files).ok()?.into_iter().partition(|file| file.shared);
+            Some(Program { tasks, argv, env, shared, unshared })
+        };
+        decode().ok_or_else(invalid)
+    }
+
+    pub fn spec(&self) -> &Spec {
+        self.tasks.spec()
+    }
+
+    /// Returns the files that every task gets, sorted by path. Their paths are safe, and collide with no other input.
+    pub fn shared_inputs(&self) -> &[InputFile] {
+        &self.shared
+    }
+
+    /// Returns what a task runs. It reads one row of each table, and nothing if the job has none.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `arguments-too-long` or `unsafe-path` for some combinations of parameters.
+    pub fn invocation(&self, task: u32, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
+        let spec = self.spec();
+        let values = self.tasks.placeholders(task, self.tasks.values(task, blobs)?);
+        let mut bytes_left = ARGUMENTS_BYTES_MAX;
+        let mut render = |template: &Template| {
+            let text = template.render(&values, bytes_left).ok_or_else(|| {
+                let detail = format!("the arguments exceed {ARGUMENTS_BYTES_MAX} bytes; pass long values as files");
+                Fault::new("arguments-too-long", detail)
+            })?;
+            bytes_left -= text.len();
+            Ok::<_, Fault>(text)
+        };
+        let argv = self.argv.iter().map(&mut render).collect::<Result<_, _>>()?;
+        let variables = self.env.iter().map(&mut render).collect::<Result<Vec<_>, _>>()?;
+        let mut env: Vec<(String, String)> = spec.env.keys().cloned().zip(variables).collect();
+        let (mut inputs, mut seed) = (Vec::new(), values.seed.to_string());
+        for (parameter, value) in self.tasks.parameters().iter().zip(&values.parameters) {
+            env.push((format!("FORGE_PARAM_{}", parameter.name), value.clone()));
+            if spec.file_parameters.contains(&parameter.name) {
+                inputs.extend_from_slice(manifest::named(&self.unshared, value));
+            }
+            // The variable always agrees with `{seed}`.
+            if parameter.name == "seed" {
+                seed.clone_from(value);
+            }
+        }
+        env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
+        inputs.sort_by(|a, b| a.path.cmp(&b.path));
+        inputs.dedup();
+        let (outputs, Spec { time_limit, log_limit, network, .. }) = (self.tasks.patterns(&values)?, spec);
+        Ok(Invocation {
+            task,
+            argv,
+            env,
+            inputs,
+            outputs,
+            time_limit: *time_limit,
+            log_limit: *log_limit,
+            network: *network,
+        })
+    }
+}

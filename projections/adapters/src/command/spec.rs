@@ -1,0 +1,155 @@
+//! The spec of a command job, and the rules that can be checked without reading its files.
+
+use super::fields;
+use crate::faults::Faults;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_event::{Digest, DurationMs};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// What to run, and for which parameters. `hub/docs/reference/jobs.md` describes the fields.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Spec {
+    pub argv: Vec<String>,
+    /// The job has one task for each combination of rows. The last axis varies fastest.
+    pub each: Vec<Axis>,
+    /// A JSON array of [`InputFile`](super::InputFile)s.
+    pub inputs: Option<Digest>,
+    pub file_parameters: Vec<String>,
+    pub outputs: Vec<String>,
+    pub env: BTreeMap<String, String>,
+    /// Written as a string such as `"1h"`.
+    #[serde(with = "duration")]
+    pub time_limit: DurationMs,
+    pub retries: u16,
+    pub max_failures: Option<u64>,
+    /// In bytes.
+    pub max_memory: Option<u64>,
+    pub network: bool,
+    pub deterministic: bool,
+    pub seed: u64,
+    /// In bytes per stream.
+    pub log_limit: u64,
+}
+
+/// The defaults of all fields. `argv` is empty, which is not valid.
+impl Default for Spec {
+    fn default() -> Spec {
+        Spec {
+            argv: Vec::new(),
+            each: Vec::new(),
+            inputs: None,
+            file_parameters: Vec::new(),
+            outputs: Vec::new(),
+            env: BTreeMap::new(),
+            time_limit: DurationMs(3_600_000),
+            retries: 0,
+            max_failures: None,
+            max_memory: None,
+            network: false,
+            deterministic: false,
+            seed: 0,
+            log_limit: fields::LOG_BYTES_DEFAULT,
+        }
+    }
+}
+
+/// One dimension of the grid of tasks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Axis {
+    Values {
+        name: String,
+        values: Vec<String>,
+    },
+    /// The integers from `from` up to and including `to`.
+    Range {
+        name: String,
+        from: i64,
+        to: i64,
+        step: u64,
+    },
+    /// A CSV file with a header. Each column is a parameter.
+    Table {
+        table: Digest,
+    },
+}
+
+impl Spec {
+    /// Validates a client's spec and fills in defaults. This is cheap, because the leader repeats it for admission.
+    pub(super) fn read(spec: &Value, faults: &mut Faults) -> Option<Spec> {
+        let mut valid: Value = fields::describe().read(spec, faults)?;
+        let axes = valid["each"].as_array_mut().into_iter().flatten().enumerate();
+        let invalid = axes.filter_map(|(at, axis)| complete_axis(axis, at, faults).is_none().then_some(at)).count();
+        (invalid == 0).then(|| serde_json::from_value(valid).expect("`Spec` matches its description"))
+    }
+
+    /// Returns the digests of the tables, in the order of `each`.
+    pub fn tables(&self) -> impl Iterator<Item = Digest> + '_ {
+        self.each.iter().filter_map(|axis| if let Axis::Table { table } = axis { Some(*table) } else { None })
+    }
+}
+
+/// Checks that an axis has one of the three forms, and gives a range integer bounds and a step.
+fn complete_axis(axis: &mut Value, at: usize, faults: &mut Faults) -> Option<()> {
+    let pointer = format!("/spec/each/{at}");
+    match ["name", "values", "from", "to", "step", "table"].map(|field| axis.get(field).is_some()) {
+        [true, true, false, false, false, false] | [false, false, false, false, false, true] => return Some(()),
+        [true, false, true, true, _, false] => {}
+        _ => {
+            let detail = "an axis has either `name` and `values`, or `name`, `from` and `to`, or only `table`";
+            faults.add(pointer, "bad-axis", detail, r#"use an object such as {"name": "n", "from": 1, "to": 10}"#);
+            return None;
+        }
+    }
+    let [from, to] = ["from", "to"].map(|field| axis[field].as_f64().filter(|bound| (*bound as i64) as f64 == *bound));
+    let Some((from, to)) = from.zip(to).filter(|(from, to)| from <= to) else {
+        let detail = format!("{} to {} is not an ascending range of integers", axis["from"], axis["to"]);
+        faults.add(pointer, "bad-range", detail, "use integers with `from` at most `to`, or list the `values`");
+        return None;
+    };
+    axis["from"] = (from as i64).into();
+    axis["to"] = (to as i64).into();
+    axis["step"] = axis["step"].as_u64().unwrap_or(1).into();
+    Some(())
+}
+
+impl Axis {
+    /// Returns the parameter's name and its number of values, or `None` for a table.
+    pub(super) fn inline(&self) -> Option<(&str, u64)> {
+        match self {
+            Axis::Values { name, values } => Some((name, values.len() as u64)),
+            Axis::Range { name, from, to, step } => Some((name, to.abs_diff(*from) / step + 1)),
+            Axis::Table { .. } => None,
+        }
+    }
+
+    /// Returns the value in a row, or `None` for a table.
+    pub(super) fn value(&self, row: u64) -> Option<String> {
+        match self {
+            Axis::Values { values, .. } => values.get(row as usize).cloned(),
+            Axis::Range { from, step, .. } => Some(from.saturating_add_unsigned(row * step).to_string()),
+            Axis::Table { .. } => None,
+        }
+    }
+}
+
+/// Serializes a duration in the largest unit that divides it.
+mod duration {
+    use crate::fields::duration::{parse, show};
+    use alloc::string::String;
+    use forge_event::DurationMs;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(duration: &DurationMs, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&show(*duration))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DurationMs, D::Error> {
+        parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}

@@ -1,0 +1,264 @@
+//! Tables of parameters, read from CSV files as spreadsheets, pandas and R write them.
+//!
+//! Values reach the user's program exactly as they are written, so nothing is trimmed, transcoded or treated as a comment.
+
+use super::fields::{NAME_BYTES_MAX, PARAMETERS_MAX, TASKS_MAX, is_name};
+use crate::faults::{FileFault, excerpt};
+use crate::results::format::counted;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+
+/// Maximum total size of a job's tables.
+pub const TABLE_BYTES_MAX: u64 = 128 << 20;
+/// Maximum size of the values in one row.
+const ROW_BYTES_MAX: usize = 32 << 10;
+/// Maximum number of fields in a row, including those of empty columns.
+const FIELDS_MAX: usize = 1024;
+/// The name of a first column that has none, such as the index of a pandas data frame.
+const INDEX: &str = "index";
+/// Separates the values of a stored row. No argument of a program can contain it.
+pub(super) const SEPARATOR: char = '\0';
+
+/// A parsed table, with at least one column and one row.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::command::Table;
+///
+/// let table = Table::parse(b",Learning rate\r\n0,0.01\r\n1,0.05\r\n").expect("a valid table");
+/// assert_eq!(table.columns(), ["index", "Learning_rate"]);
+/// assert_eq!(table.row(1).collect::<Vec<_>>(), ["1", "0.05"]);
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Table {
+    columns: Vec<String>,
+    /// The rows, one after the other.
+    pub(super) text: String,
+    /// The offset in `text` of each row, followed by the length of `text`.
+    pub(super) starts: Vec<u32>,
+}
+
+impl Table {
+    /// Parses UTF-8 text that is delimited by commas, semicolons or tabs, and whose first row names the columns.
+    ///
+    /// # Errors
+    /// The first problem, with its line.
+    pub fn parse(csv: &[u8]) -> Result<Table, FileFault> {
+        let mut records = Records::new(decode(csv)?);
+        let empty = |what| FileFault::new("empty-table", what, "write a header, and then one row for each task");
+        let (line, header) = records.next_record()?.ok_or_else(|| empty("the table is empty"))?;
+        let names = column_names(line, &header)?;
+        let columns = names.iter().flatten().cloned().collect();
+        let mut table = Table { columns, text: String::with_capacity(csv.len()), starts: vec![0] };
+        while let Some((line, fields)) = records.next_record()? {
+            // Spreadsheets write rows of bare delimiters for cells that once had contents.
+            if fields.len() == 1 || fields.iter().any(|field| !field.is_empty()) {
+                table.push(line, &names, &fields)?;
+            }
+        }
+        table.starts.shrink_to_fit();
+        if table.row_count() == 0 { Err(empty("the table has a header but no rows")) } else { Ok(table) }
+    }
+
+    /// Returns the names of the parameters.
+    pub fn columns(&self) -> &[String] {
+        &self.columns
+    }
+
+    pub fn row_count(&self) -> usize {
+        self.starts.len() - 1
+    }
+
+    /// Returns the values of a row, counted from 0.
+    ///
+    /// # Panics
+    /// If there is no such row.
+    pub fn row(&self, row: usize) -> impl Iterator<Item = &str> {
+        self.text[self.starts[row] as usize..self.starts[row + 1] as usize].split(SEPARATOR)
+    }
+
+    fn push(&mut self, line: usize, names: &[Option<String>], fields: &[&str]) -> Result<(), FileFault> {
+        if fields.len() != names.len() {
+            let detail =
+                format!("the row has {}, but the header has {}", counted(fields.len() as u64, "field"), names.len());
+            let fix = "give every row one value per column, and put values that contain the delimiter in double quotes";
+            return Err(fault(line, "ragged-table", &detail, fix));
+        }
+        if self.row_count() as u64 == TASKS_MAX {
+            let detail = format!("the table has more than {}", counted(TASKS_MAX, "row"));
+            return Err(fault(line, "too-many-tasks", &detail, "split it into several jobs"));
+        }
+        for (at, (name, field)) in names.iter().zip(fields).enumerate() {
+            if name.is_some() {
+                // The first column always has a name.
+                self.text.extend((at > 0).then_some(SEPARATOR));
+                self.text.push_str(field);
+            } else if !field.is_empty() {
+                let detail = format!("column {} has a value but no name", at + 1);
+                return Err(fault(line, "bad-column", &detail, "name the column in the header"));
+            }
+        }
+        self.starts.push(self.text.len() as u32);
+        Ok(())
+    }
+}
+
+fn fault(line: usize, code: &'static str, detail: &str, fix: &'static str) -> FileFault {
+    FileFault::new(code, format!("line {line}: {detail}"), fix)
+}
+
+fn decode(csv: &[u8]) -> Result<&str, FileFault> {
+    if csv.len() as u64 > TABLE_BYTES_MAX {
+        let detail = format!("the table is larger than {} MiB", TABLE_BYTES_MAX >> 20);
+        return Err(FileFault::new("blob-too-large", detail, "split it into several jobs"));
+    }
+    let text = csv.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let end = text.find('\0').unwrap_or(text.len());
+    if end < csv.len() {
+        let line = 1 + text[..end].matches('\n').count();
+        return Err(fault(line, "not-text", "the table is not UTF-8 text", "save it as \"CSV UTF-8\""));
+    }
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
+}
+
+/// Turns a column's heading into the name of its parameter: `Rate (per year)` becomes `Rate_per_year`.
+pub(super) fn parameter_name(heading: &str) -> String {
+    let words = heading.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("_")
+}
+
+/// Returns the parameter of each column, or `None` for a column that has no heading and must be empty.
+fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, FileFault> {
+    let mut names: Vec<Option<String>> = Vec::new();
+    for (at, heading) in header.iter().enumerate() {
+        let name = match heading.trim() {
+            "" => (at == 0).then(|| INDEX.into()),
+            heading => Some(parameter_name(heading)),
+        };
+        if name.as_ref().is_some_and(|name| !is_name(name)) {
+            let detail = format!(
+                "{:?} is not a valid column name; it must start with a letter and have at most {NAME_BYTES_MAX} bytes",
+                excerpt(heading)
+            );
+            return Err(fault(line, "bad-column", &detail, "rename the column, or add a header if the table has none"));
+        }
+        if let (Some(name), Some(first)) = (&name, names.iter().position(|known| *known == name)) {
+            let detail = format!("columns {} and {} are both named `{name}`", first + 1, at + 1);
+            return Err(fault(line, "duplicate-parameter", &detail, "rename one of them"));
+        }
+        names.push(name);
+    }
+    if names.iter().flatten().count() > PARAMETERS_MAX {
+        let detail = format!("the table has more than {PARAMETERS_MAX} columns");
+        return Err(fault(line, "too-many-parameters", &detail, "remove the columns that the command does not use"));
+    }
+    Ok(names)
+}
+
+/// Splits text into records, skipping blank lines.
+struct Records<'t> {
+    reader: Reader,
+    rest: &'t str,
+    /// The line on which `rest` starts.
+    line: usize,
+    /// The current record's unescaped fields, concatenated, and the end offset of each.
+    fields: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl<'t> Records<'t> {
+    /// The delimiter is the one that is most frequent in the header, outside quotes.
+    fn new(text: &'t str) -> Records<'t> {
+        let header = text.split(['\r', '\n']).find(|line| !line.is_empty()).unwrap_or_default();
+        let count =
+            |delimiter: &u8| header.split('"').step_by(2).flat_map(str::bytes).filter(|byte| byte == delimiter).count();
+        // The last maximum wins.
+        let delimiter = [b'\t', b';', b','].into_iter().max_by_key(count).unwrap_or(b',');
+        let reader = ReaderBuilder::new().delimiter(delimiter).build();
+        Records { reader, rest: text, line: 1, fields: vec![0; ROW_BYTES_MAX], ends: vec![0; FIELDS_MAX] }
+    }
+
+    /// Returns the next record and the line on which it starts.
+    fn next_record(&mut self) -> Result<Option<(usize, Vec<&str>)>, FileFault> {
+        let blank = &self.rest[..self.rest.len() - self.rest.trim_start_matches(['\r', '\n']).len()];
+        let line = self.line + blank.matches('\n').count();
+        let (mut read, mut written, mut count) = (0, 0, 0);
+        loop {
+            let input = &self.rest.as_bytes()[read..];
+            let step = self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
+            (read, written, count) = (read + step.1, written + step.2, count + step.3);
+            match step.0 {
+                ReadRecordResult::InputEmpty => {}
+                ReadRecordResult::Record => break,
+                ReadRecordResult::End => return Ok(None),
+                ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
+                    let detail = format!("the row exceeds {ROW_BYTES_MAX} bytes or {FIELDS_MAX} fields");
+                    return Err(fault(
+                        line,
+                        "line-too-long",
+                        &detail,
+                        "check for an unclosed quote, or pass long values as files",
+                    ));
+                }
+            }
+        }
+        let (raw, rest) = self.rest.split_at(read);
+        (self.rest, self.line) = (rest, self.line + raw.matches('\n').count());
+        let text = core::str::from_utf8(&self.fields[..written]).expect("only ASCII was removed from UTF-8 text");
+        let starts = core::iter::once(0).chain(self.ends.iter().copied());
+        let fields: Vec<&str> = starts.zip(&self.ends[..count]).map(|(start, end)| &text[start..*end]).collect();
+        // The parser forgives a stray quote, which would swallow the rows after it.
+        let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));
+        if fields.iter().any(|field| field.contains(['\r', '\n']) && !is_quoted(field)) {
+            let fix = "close the quote, and write a quote inside a value as two";
+            return Err(fault(line, "unclosed-quote", "a quoted value is not closed", fix));
+        }
+        Ok(Some((line, fields)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the header and the rows, with `|` between values and ` / ` between rows.
+    fn parsed(csv: &str) -> String {
+        let table = Table::parse(csv.as_bytes()).expect("a valid table");
+        let rows = (0..table.row_count()).map(|row| table.row(row).collect::<Vec<_>>().join("|"));
+        core::iter::once(table.columns().join("|")).chain(rows).collect::<Vec<_>>().join(" / ")
+    }
+
+    #[test]
+    fn spreadsheet_and_pandas_dialects_are_read() {
+        for (csv, expected) in [
+            ("\u{feff}a,b\r\n1,\"x, \"\"y\"\"\r\nz\"\r\n\r\n2,\r\n", "a|b / 1|x, \"y\"\r\nz / 2|"),
+            (",Rate (per year), Größe\n0,0.5,7", "index|Rate_per_year|Größe / 0|0.5|7"),
+            ("a;b;;\n1,5;2;;\n;;;\n", "a|b / 1,5|2"),
+            ("\"a,b,c\"\td\r#1\t 5\" disk\r", "a_b_c|d / #1| 5\" disk"),
+            ("a\n\"\"\nx;y\n", "a /  / x;y"),
+        ] {
+            assert_eq!(parsed(csv), expected, "{csv:?}");
+        }
+    }
+
+    #[test]
+    fn faults_name_the_line_on_which_the_row_starts() {
+        for (csv, code, line) in [
+            (&b"a,b\r\n\"1\r\n1\",2\r\n\r\n3\r\n"[..], "ragged-table", 5),
+            (b"a,b\n1,2,3\n", "ragged-table", 2),
+            (b"a,b\n1,\"x\n2,\"y\n", "unclosed-quote", 2),
+            (b"a,b\n1,2\n3,\"x\n", "unclosed-quote", 3),
+            (b"\na b,a-b\n1,2\n", "duplicate-parameter", 2),
+            (b"0.01,5\n0.02,6\n", "bad-column", 1),
+            (b"a,\n1,\n2,3\n", "bad-column", 3),
+            (b"a\nb\n\xe9\n", "not-text", 3),
+            (b"\xff\xfea\0", "not-text", 1),
+            (&[b'x'; ROW_BYTES_MAX + 1], "line-too-long", 1),
+        ] {
+            let fault = Table::parse(csv).expect_err("an invalid table");
+            assert!(fault.code == code && fault.detail.starts_with(&format!("line {line}:")), "{code}: {fault:?}");
+        }
+    }
+}

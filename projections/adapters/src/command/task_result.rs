@@ -1,0 +1,209 @@
+//! What an agent reports about a task whose program has run.
+
+use super::path::PATH_BYTES_MAX;
+use crate::encoding::{self, at_most};
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// Maximum number of output files of a task. With the next two limits, it keeps a result within 64 KiB.
+pub const OUTPUTS_MAX: usize = 500;
+/// Maximum total length of the paths of a task's output files.
+pub const OUTPUT_PATHS_BYTES_MAX: usize = 30 << 10;
+/// Maximum length of [`TaskResult::fields`].
+pub const FIELDS_BYTES_MAX: usize = 4096;
+/// Maximum nesting of the fields. JSON parsers limit the depth of the responses that contain them.
+const FIELDS_DEPTH_MAX: usize = 32;
+
+/// A part of a blob. An empty slice refers to no blob, whatever its digest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Slice {
+    pub digest: Digest,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+/// What was kept of stdout or stderr.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Log {
+    /// The head of the stream, directly followed by its tail. At most the spec's `log_limit`.
+    pub kept: Slice,
+    /// The length of the head, if anything was omitted.
+    pub omitted_at: u64,
+    pub omitted_bytes: u64,
+}
+
+impl Log {
+    /// Returns how much the program wrote.
+    pub fn written_bytes(&self) -> u64 {
+        self.kept.bytes.saturating_add(self.omitted_bytes)
+    }
+}
+
+/// A regular file that a task left behind.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Output {
+    /// Relative to the task's folder. It passes [`check_path`](super::check_path) and matches one of the task's patterns.
+    pub path: String,
+    pub contents: Slice,
+    pub executable: bool,
+}
+
+/// How a task ended. Anything but `Exited(0)` is a failure.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    Exited(u8),
+    Signalled(u8),
+    Timeout,
+    OutOfMemory,
+    OutOfDisk,
+    /// The program exited with 0, but nothing matches this pattern.
+    MissingOutput(String),
+    /// This output is not a regular file or a folder, or its name is not a safe path.
+    UnsafeOutput(String),
+    /// The outputs do not pass [`outputs_fit`], so none of them is kept.
+    TooManyOutputs,
+}
+
+impl Outcome {
+    pub fn is_success(&self) -> bool {
+        *self == Outcome::Exited(0)
+    }
+}
+
+impl Default for Outcome {
+    fn default() -> Outcome {
+        Outcome::Exited(0)
+    }
+}
+
+/// The result of a command's shard. A program that fails has one too.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskResult {
+    pub outcome: Outcome,
+    pub duration_ms: u64,
+    /// User and system time of all of the task's processes.
+    pub cpu_ms: u64,
+    pub peak_memory_bytes: u64,
+    /// 0 if there was no limit.
+    pub memory_limit_bytes: u64,
+    /// A JSON object, from [`fields_of`].
+    pub fields: Option<String>,
+    /// `None` if the program wrote nothing.
+    pub stdout: Option<Log>,
+    pub stderr: Option<Log>,
+    /// In any order, each path once.
+    #[serde(deserialize_with = "at_most::<_, _, OUTPUTS_MAX>")]
+    pub outputs: Vec<Output>,
+}
+
+impl TaskResult {
+    /// Encodes the result, with a name in its outcome truncated to [`PATH_BYTES_MAX`].
+    pub fn encode(&self) -> Vec<u8> {
+        let mut result = self.clone();
+        if let Outcome::MissingOutput(name) | Outcome::UnsafeOutput(name) = &mut result.outcome {
+            name.truncate(name.floor_char_boundary(PATH_BYTES_MAX));
+        }
+        encoding::encode(&result)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<TaskResult> {
+        encoding::decode(bytes)
+    }
+
+    /// Returns the slices of the logs and the outputs that are not empty.
+    pub fn slices(&self) -> impl Iterator<Item = &Slice> {
+        let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
+        logs.chain(self.outputs.iter().map(|output| &output.contents)).filter(|slice| slice.bytes > 0)
+    }
+
+    /// Returns the parsed fields, which are empty if there are none.
+    pub fn parsed_fields(&self) -> Map<String, Value> {
+        self.fields.as_deref().and_then(parse_fields).unwrap_or_default()
+    }
+}
+
+/// Returns whether a result has room for output files with these paths.
+pub fn outputs_fit<'p>(paths: impl IntoIterator<Item = &'p str>) -> bool {
+    let (count, bytes) = paths.into_iter().fold((0, 0), |(count, bytes), path| (count + 1, bytes + path.len()));
+    count <= OUTPUTS_MAX && bytes <= OUTPUT_PATHS_BYTES_MAX
+}
+
+/// Returns [`TaskResult::fields`]: the last non-blank line of `stdout`, if it is a JSON object that is small enough.
+///
+/// `stdout` may be just the end of the stream, if it starts at a line or has twice [`FIELDS_BYTES_MAX`]. `NaN` and
+/// `Infinity`, which Python writes although they are not JSON, become `null`.
+pub fn fields_of(stdout: &[u8]) -> Option<String> {
+    let line = stdout.trim_ascii_end().rsplit(|byte| matches!(byte, b'\n' | b'\r')).next()?.trim_ascii_start();
+    let mut rest =
+        core::str::from_utf8(line).ok().filter(|line| line.starts_with('{') && line.len() <= FIELDS_BYTES_MAX)?;
+    let (mut fields, mut is_quoted, mut is_escaped) = (String::new(), false, false);
+    while let Some(next) = rest.chars().next() {
+        let word = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
+        let (taken, after) = rest.split_at(word.map_or(next.len_utf8(), str::len));
+        fields.push_str(word.map_or(taken, |_| "null"));
+        is_quoted ^= next == '"' && !is_escaped;
+        is_escaped = next == '\\' && !is_escaped;
+        rest = after;
+    }
+    parse_fields(&fields).map(|_| fields)
+}
+
+pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
+    fn depth(value: &Value) -> usize {
+        match value {
+            Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+            Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+            _ => 0,
+        }
+    }
+    let fields: Map<String, Value> = (text.len() <= FIELDS_BYTES_MAX).then(|| serde_json::from_str(text).ok())??;
+    fields.values().all(|value| depth(value) < FIELDS_DEPTH_MAX).then_some(fields)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::{format, vec};
+    use forge_event::limits::INLINE_BYTES_MAX;
+
+    #[test]
+    fn largest_result_fits_into_the_log() {
+        let kept = Slice { digest: Digest([1; 32]), offset: u64::MAX, bytes: u64::MAX };
+        let log = Some(Log { kept, omitted_at: u64::MAX, omitted_bytes: u64::MAX });
+        // The length of a path of 128 bytes or more takes two bytes.
+        let long = OUTPUT_PATHS_BYTES_MAX / 128;
+        let path = |at| "x".repeat(if at < long { 128 } else { 0 });
+        let outputs = (0..OUTPUTS_MAX).map(|at| Output { path: path(at), contents: kept, executable: true }).collect();
+        let result = TaskResult {
+            outcome: Outcome::UnsafeOutput("x".repeat(4096)),
+            duration_ms: u64::MAX,
+            cpu_ms: u64::MAX,
+            peak_memory_bytes: u64::MAX,
+            memory_limit_bytes: u64::MAX,
+            fields: Some("x".repeat(FIELDS_BYTES_MAX)),
+            stdout: log,
+            stderr: log,
+            outputs,
+        };
+        assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
+        assert!(outputs_fit(result.outputs.iter().map(|output| output.path.as_str())));
+        assert!(!outputs_fit(vec!["x"; OUTPUTS_MAX + 1]));
+    }
+
+    #[test]
+    fn fields_come_from_the_last_line_only() {
+        let python = br#"epoch 1
+{"loss": NaN, "note": "NaN \" NaN", "low": -Infinity}
+
+"#;
+        assert_eq!(fields_of(python).as_deref(), Some(r#"{"loss": null, "note": "NaN \" NaN", "low": null}"#));
+        let long = format!("{{\"a\":\"{}\"}}", "x".repeat(FIELDS_BYTES_MAX));
+        let deep = format!("{{\"a\":{}{}}}", "[".repeat(40), "]".repeat(40));
+        for stdout in ["", "{\"a\":1}\ndone\n", "[1]", "{'a': 1}", &long, &deep] {
+            assert_eq!(fields_of(stdout.as_bytes()), None, "{stdout}");
+        }
+    }
+}

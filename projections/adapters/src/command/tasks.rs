@@ -1,0 +1,193 @@
+//! The tasks of a planned job: their parameters, their output patterns, and where their outputs are saved.
+
+use super::pattern::{OutputTemplate, Pattern};
+use super::spec::{Axis, Spec};
+use super::table::SEPARATOR;
+use super::task_result::{Output, Slice};
+use super::template::Values;
+use crate::faults::excerpt;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
+use serde::{Deserialize, Serialize};
+
+/// A parameter of a job.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Parameter {
+    pub name: String,
+    /// Whether every value that is not blank is a [`number`].
+    pub is_numeric: bool,
+}
+
+/// Reads a parameter's value as a finite number.
+pub fn number(value: &str) -> Option<f64> {
+    value.trim().parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+/// The length of an axis and, for a table, where it is in the job's blob.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub rows: u64,
+    /// The offset of the table's text.
+    pub text: u64,
+    /// The offset of `rows + 1` little-endian `u32`s, which say where in the text each row starts.
+    pub starts: u64,
+}
+
+/// What planning has learned from the spec's files.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Layout {
+    pub parameters: Vec<Parameter>,
+    /// One for each axis.
+    pub extents: Vec<Extent>,
+    /// For each output pattern, whether it differs between all tasks.
+    pub is_distinct: Vec<bool>,
+}
+
+/// The start of a plan's body, which is all that most shards need of it. The [`Layout`] follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct PlanHead {
+    /// The encoded program, in the job's blob.
+    pub program: Slice,
+    pub tasks: u64,
+    pub log_limit: u64,
+    pub has_outputs: bool,
+}
+
+impl PlanHead {
+    /// # Panics
+    /// If `plan` is not the body of a command's plan.
+    pub fn of(plan: &[u8]) -> PlanHead {
+        postcard::from_bytes(plan).expect("the body of a command's plan starts with its head")
+    }
+}
+
+/// Returns the seed of a task. It is below 2³¹, which every random number generator accepts, and differs between the
+/// tasks of a job, because each step is a bijection.
+pub(super) fn task_seed(job_seed: u64, task: u32) -> u32 {
+    let keys = Digest::of(&job_seed.to_le_bytes()).0;
+    keys.as_chunks::<4>().0[..3].iter().fold(task, |seed, key| {
+        let mixed = (seed ^ u32::from_le_bytes(*key)).wrapping_mul(0x9e37_79b1) & (u32::MAX >> 1);
+        mixed ^ (mixed >> 15)
+    })
+}
+
+/// The tasks of a planned job. Only the parameters that come from a table need [`Blobs`], which reads just their row.
+#[derive(Clone, Debug)]
+pub struct Tasks {
+    spec: Spec,
+    layout: Layout,
+    blob: Digest,
+    pub(super) outputs: Vec<OutputTemplate>,
+}
+
+impl Tasks {
+    /// Takes a job's canonical spec and the body of its plan. Returns `None` if they are not those of a command.
+    pub fn of(spec: &[u8], plan: &[u8]) -> Option<Tasks> {
+        let (head, layout): (PlanHead, Layout) = postcard::from_bytes(plan).ok()?;
+        Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
+    }
+
+    pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {
+        let mut tasks = Tasks { spec, layout, blob, outputs: Vec::new() };
+        let names = tasks.names();
+        let outputs = tasks.spec.outputs.iter().map(|text| OutputTemplate::parse(text, &names).ok());
+        tasks.outputs = outputs.collect::<Option<_>>()?;
+        Some(tasks)
+    }
+
+    pub fn spec(&self) -> &Spec {
+        &self.spec
+    }
+
+    pub fn count(&self) -> u64 {
+        self.layout.extents.iter().map(|extent| extent.rows).product()
+    }
+
+    /// Returns the parameters in the order of the spec's axes and of the tables' columns.
+    pub fn parameters(&self) -> &[Parameter] {
+        &self.layout.parameters
+    }
+
+    pub(super) fn names(&self) -> Vec<String> {
+        self.parameters().iter().map(|parameter| parameter.name.clone()).collect()
+    }
+
+    /// Returns a task's value of each of the [`Tasks::parameters`].
+    ///
+    /// # Errors
+    /// If a table cannot be read.
+    pub fn values(&self, task: u32, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+        let (mut values, mut stride) = (Vec::with_capacity(self.parameters().len()), self.count());
+        for (axis, extent) in self.spec.each.iter().zip(&self.layout.extents) {
+            stride /= extent.rows;
+            let row = u64::from(task) / stride % extent.rows;
+            match axis {
+                Axis::Table { .. } => values.extend(self.row(extent, row, blobs)?.split(SEPARATOR).map(String::from)),
+                inline => values.extend(inline.value(row)),
+            }
+        }
+        if values.len() == self.parameters().len() { Ok(values) } else { Err(self.corrupt()) }
+    }
+
+    fn row(&self, extent: &Extent, row: u64, blobs: &dyn Blobs) -> Result<String, Fault> {
+        let mut bounds = [[0; 4]; 2];
+        blobs.read(&self.blob, extent.starts + 4 * row, bounds.as_flattened_mut())?;
+        let [start, end] = bounds.map(|bound| u64::from(u32::from_le_bytes(bound)));
+        if start > end || end > extent.starts - extent.text {
+            return Err(self.corrupt());
+        }
+        let mut text = vec![0; (end - start) as usize];
+        blobs.read(&self.blob, extent.text + start, &mut text)?;
+        String::from_utf8(text).map_err(|_| self.corrupt())
+    }
+
+    fn corrupt(&self) -> Fault {
+        Fault::new("blob-unreadable", format!("the job's parameters in blob {} are corrupt", self.blob))
+    }
+
+    pub(super) fn placeholders(&self, task: u32, parameters: Vec<String>) -> Values {
+        Values { task, seed: task_seed(self.spec.seed, task), parameters }
+    }
+
+    /// Returns the output patterns of a task.
+    pub(super) fn patterns(&self, values: &Values) -> Result<Vec<Pattern>, Fault> {
+        let fault =
+            |(text, why): (String, &str)| Fault::new("unsafe-path", format!("output {:?} {why}", excerpt(&text)));
+        self.outputs.iter().map(|output| output.pattern(values).map_err(fault)).collect()
+    }
+
+    /// Returns where each of a task's `outputs` goes among those of the whole job, given the task's [`Tasks::values`].
+    ///
+    /// That is its own path if it matches a pattern that differs between all tasks, and `TASK/path` otherwise. Patterns
+    /// that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
+    /// [`collision`](super::collision).
+    pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[Output]) -> Vec<String> {
+        if outputs.is_empty() {
+            return Vec::new();
+        }
+        let values = self.placeholders(task, values.to_vec());
+        let distinct = self.outputs.iter().zip(&self.layout.is_distinct).filter(|(_, is_distinct)| **is_distinct);
+        let patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
+        let saved = |Output { path, .. }: &Output| match patterns.iter().any(|pattern| pattern.matches(path)) {
+            true => path.clone(),
+            false => format!("{task}/{path}"),
+        };
+        outputs.iter().map(saved).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::collections::BTreeSet;
+
+    #[test]
+    fn seeds_differ_between_tasks_and_jobs_and_fit_a_signed_integer() {
+        let seeds: BTreeSet<u32> = (0..2).flat_map(|job| (0..2000).map(move |task| task_seed(job, task))).collect();
+        assert_eq!(seeds.len(), 4000);
+        assert!(seeds.iter().all(|seed| i32::try_from(*seed).is_ok()));
+    }
+}
