@@ -1,6 +1,7 @@
 //! What a shard demands of the agent that runs it.
 
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,8 @@ pub struct Demand {
     pub kind: Option<String>,
     pub required: Requirements,
     pub sharing: Sharing,
+    /// The agents that keep failing the job's tasks, in ascending order.
+    pub excluded: Vec<AgentId>,
 }
 
 impl Demand {
@@ -49,6 +52,10 @@ impl Demand {
             demand.sharing = Sharing::Reserved;
         }
         demand
+    }
+
+    pub(crate) fn excludes(&self, agent: AgentId) -> bool {
+        self.excluded.binary_search(&agent).is_ok()
     }
 
     /// Returns what a shard uses while it runs.

@@ -1,8 +1,9 @@
 //! The bodies of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
 use crate::fields::formats::{self, line, valid, valid_duration};
-use crate::fields::{Request, request};
+use crate::fields::{self, Request, request};
 use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, request_of};
+use forge_adapters::faults::Faults;
 use forge_adapters::fields::Type;
 use forge_event::*;
 use forge_projections::FieldFault;
@@ -125,21 +126,43 @@ fn is_new(job: &JobSubmitted, change: &JobChange) -> bool {
     }
 }
 
-/// Returns the request that resubmits a job, patched with `body` and labelled with the original's ID.
+/// A validated [`RetryRequest`].
+#[derive(Clone, PartialEq, Debug)]
+pub struct Retry {
+    /// The request that resubmits the job, patched and labelled with the original's ID.
+    pub request: Value,
+    pub is_failed_only: bool,
+}
+
+/// Reads the request to retry a job. Some of its fields are allowed only if the job `has_tasks`.
 ///
 /// # Errors
 /// One fault per invalid field of `body`.
-pub fn retry(body: &Value, id: JobId, job: &JobSubmitted) -> Result<Value, Vec<FieldFault>> {
-    read(body, job)?;
+pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Result<Retry, Vec<FieldFault>> {
+    let RetryRequest { time_limit, failed_only, .. } = Request::read(body)?;
+    let is_failed_only = failed_only == Some(true);
+    let mut faults = Faults::default();
+    for (pointer, is_set) in [("/time_limit", time_limit.is_some()), ("/failed_only", is_failed_only)] {
+        if is_set && !has_tasks {
+            let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
+            faults.add(pointer, "out-of-range", detail, "omit it to retry the whole job");
+        }
+    }
+    fields::finish(faults, Some(()))?;
+    let mut patch = body.as_object().cloned().unwrap_or_default();
+    patch.remove("failed_only");
+    if let Some(limit) = patch.remove("time_limit") {
+        patch.insert("spec".into(), json!({"time_limit": limit}));
+    }
     let mut request = request_of(job);
     if let Some(labels) = request.get_mut("labels").and_then(Value::as_object_mut) {
         // The retry does not belong to the original's trace.
         labels.remove(TRACEPARENT);
     }
     let mut request = Value::Object(request);
-    merge(&mut request, body);
+    merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
-    Ok(request)
+    Ok(Retry { request, is_failed_only })
 }
 
 /// Applies a JSON merge patch (RFC 7396).
@@ -200,11 +223,27 @@ mod tests {
     fn retry_links_to_the_original_and_keeps_unpatched_fields() {
         let mut job = JobSubmitted { kind: "null".into(), spec: br#"{"shards":3}"#.to_vec(), ..job() };
         job.labels.push((TRACEPARENT.into(), "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into()));
-        let request = retry(&json!({"limits": {"deadline": "1h"}, "labels": {"draft": null}}), JobId(7), &job);
-        let request = request.expect("valid");
+        let request = retry(&json!({"limits": {"deadline": "1h"}, "labels": {"draft": null}}), JobId(7), &job, false);
+        let request = request.expect("valid").request;
         assert_eq!(request["labels"], json!({"team": "ocean", "retry-of": "j7"}));
         assert_eq!((&request["limits"]["deadline"], &request["spec"]["shards"]), (&json!("1h"), &json!(3)));
-        assert!(retry(&json!({"spec": {}}), JobId(7), &job).is_err());
+        assert!(retry(&json!({"spec": {}}), JobId(7), &job, false).is_err());
+    }
+
+    #[test]
+    fn retry_of_tasks_changes_only_the_listed_requirements_and_the_time_limit() {
+        let requirements = Requirements { cpus: 2, mem_bytes_min: 100, ..Requirements::default() };
+        let job = JobSubmitted { spec: br#"{"argv":["true"],"time_limit":"1h"}"#.to_vec(), requirements, ..job() };
+        let body = json!({"failed_only": true, "time_limit": "2h", "requirements": {"mem_bytes_min": 200}});
+        let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, true).expect("valid");
+        assert!(is_failed_only && request.get("failed_only").is_none(), "{request}");
+        assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h"}));
+        let required = &request["requirements"];
+        assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));
+
+        let faults = retry(&body, JobId(7), &job, false).expect_err("the job has no tasks");
+        let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
+        assert_eq!(pointers, ["/time_limit", "/failed_only"]);
     }
 
     #[test]

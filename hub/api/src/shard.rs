@@ -21,7 +21,7 @@ named! {
         /// A spot check is in progress. Visible to operators only.
         Verifying = "verifying",
         Verified = "verified",
-        /// The job finished, or the stage was discarded, before the shard did.
+        /// The job finished, the stage was discarded or the task was abandoned before the shard had a result.
         Closed = "closed",
     }
 }
@@ -130,6 +130,7 @@ impl Shard {
         let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
         let state = match () {
             () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
+            () if done && job.tasks.is_some() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
             () if done && is_verifying => ShardState::Verifying,
             () if done || job.state == JobState::Succeeded => ShardState::Verified,
             () if job.state.is_final() => ShardState::Closed,

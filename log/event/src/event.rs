@@ -131,6 +131,9 @@ events! {
     AttemptLogged Fact "attempt.logged" (job),
     ShardReportedFailed Fact "shard.reported_failed" (job),
     ShardRequeued Decision "shard.requeued" (job),
+    ShardAbandoned Decision "shard.abandoned" (job),
+    AgentExcluded Decision "job.agent_excluded" (job),
+    AgentReadmitted Decision "job.agent_readmitted" (job),
     CheckpointReceived Fact "checkpoint.received" boxed (job),
     ShardResumed Decision "shard.resumed" (job),
 
@@ -176,6 +179,7 @@ impl Event {
             Event::ShardReportedFailed(e) => e.shards.is_canonical(),
             Event::ShardAssigned(e) => e.shards.is_canonical(),
             Event::ShardRequeued(e) => e.shards.is_canonical(),
+            Event::ShardAbandoned(e) => e.shards.is_canonical(),
             Event::ShardSkipped(e) => e.shards.is_canonical(),
             Event::LeaseExpired(e) => e.shards.is_canonical(),
             Event::LeaseRevoked(e) => e.shards.is_canonical(),

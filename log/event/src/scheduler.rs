@@ -129,10 +129,19 @@ named! {
         Recalled = "recalled",
         /// The agent's process crashed while the shard was running.
         Crashed = "crashed",
+        /// The task's program failed, and its job allows another try. The result stays paid.
+        TaskFailed = "task-failed",
+        /// The task's program ran out of memory, and gets more. The result stays paid.
+        OutOfMemory = "out-of-memory",
     }
 }
 
 impl RequeueReason {
+    /// Whether the attempt produced a signed result, which says that the task's program failed.
+    pub fn follows_failed_task(self) -> bool {
+        matches!(self, RequeueReason::TaskFailed | RequeueReason::OutOfMemory)
+    }
+
     /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.
     pub fn leaves_checkpoints(self) -> bool {
         matches!(self, RequeueReason::Expired | RequeueReason::Revoked | RequeueReason::Crashed)
@@ -164,6 +173,21 @@ pub struct ShardAbandoned {
 impl ShardAbandoned {
     /// The code for a task whose attempts expired, crashed their agents or returned invalid results.
     pub const LOST: &str = "lost";
+}
+
+/// An agent has failed several of a job's tasks in a row, and gets no more of them for a while.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentExcluded {
+    pub job: JobId,
+    pub agent: AgentId,
+    pub until: Timestamp,
+}
+
+/// An agent's exclusion from a job is over, because its time is up or because all other agents fail as well.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentReadmitted {
+    pub job: JobId,
+    pub agent: AgentId,
 }
 
 /// The partial result of a running attempt.

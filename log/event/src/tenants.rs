@@ -119,7 +119,8 @@ pub struct BlobRecorded {
     pub job: Option<JobId>,
     /// The agent that uploaded the blob, and its lease, which is one of `job`.
     pub uploader: Option<(AgentId, LeaseId)>,
-    /// The file name. The blobs that a job names are its outputs, which it keeps if it succeeds.
+    /// The file name. The blobs that a job names are its outputs, which it keeps if it succeeds. A job with
+    /// tasks keeps all that it writes.
     pub name: Option<String>,
     /// The media type, such as `video/mp4`.
     pub media_type: Option<String>,

@@ -16,7 +16,7 @@ struct Condition {
 }
 
 /// Splits a demand into one condition per requirement.
-fn conditions_of(Demand { kind, required: all, .. }: &Demand, any_agent_picks_kinds: bool) -> Vec<Condition> {
+fn conditions_of(Demand { kind, required: all, excluded, .. }: &Demand, any_agent_picks_kinds: bool) -> Vec<Condition> {
     let mut conditions = Vec::new();
     if let Some(name) = kind.as_ref().filter(|_| any_agent_picks_kinds) {
         let required = Demand { kind: kind.clone(), ..Demand::default() };
@@ -47,6 +47,10 @@ fn conditions_of(Demand { kind, required: all, .. }: &Demand, any_agent_picks_ki
     }
     for software in &all.software {
         add(format!("software={software}"), Requirements { software: alloc::vec![software.clone()], ..none() });
+    }
+    if !excluded.is_empty() {
+        let required = Demand { excluded: excluded.clone(), ..Demand::default() };
+        conditions.push(Condition { name: "health (not excluded for failing this job's tasks)".into(), required });
     }
     conditions
 }

@@ -103,6 +103,9 @@ impl Explainer<'_> {
                     format!("The result is accepted; its agent must sign it within {left}, or the shard is requeued");
                 ("accepted", Why::new(Reason::AwaitingSignature, result.received, headline))
             }
+            None if self.jobs[id.job].tasks.is_some() => {
+                ("done", Why::new(Reason::Done, None, "The task has finished"))
+            }
             None => ("done", Why::new(Reason::Done, None, "The result is accepted, signed and aggregated")),
         }
     }
@@ -125,8 +128,10 @@ impl Explainer<'_> {
                     " ({n} attempts are not counted because their agents went offline or ran out of disk space)"
                 ),
             };
+            let excused = if job.tasks.is_some() { String::new() } else { excused };
+            let outcome = if job.tasks.is_some() { "did not succeed" } else { "produced no result" };
             let headline =
-                format!("Attempt {attempt} produced no result{excused}; the next attempt can start in {left}{resumed}");
+                format!("Attempt {attempt} {outcome}{excused}; the next attempt can start in {left}{resumed}");
             return Why::new(Reason::BackingOff, since, headline);
         }
         let avoid: &[AgentId] = match retry {
@@ -157,6 +162,9 @@ impl Explainer<'_> {
             // A retried shard already counts towards the project's limit.
             Some(_) | None if retry.is_none() && self.scheduler.fair_share().is_throttled(job.project()) => {
                 self.why_limited(job.project())
+            }
+            Some(_) | None if retry.is_none() && work.is_backlogged => {
+                (Reason::NoFreeSlot, format!("The job's {} requeued tasks go first", work.retry_count()))
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
             None if may_be_held_back(&demand) => {

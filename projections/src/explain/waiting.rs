@@ -87,6 +87,7 @@ impl WaitingReasons<'_> {
         Some(match supply.without(avoid, required, &world) {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
             _ if retry.is_none() && world.scheduler.fair_share().is_throttled(job.project()) => Reason::ProjectLimit,
+            _ if retry.is_none() && work.is_backlogged => Reason::NoFreeSlot,
             Some(_) => world.served_before(id, job, work, retry.is_some()),
             None if super::shard::may_be_held_back(required) => Reason::NoFreeSlot,
             None => Reason::NextInLine,

@@ -239,6 +239,9 @@ event_data! { |e, cx|
     }
     ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
     ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
+    ShardAbandoned "shard.abandoned" { agent: String, shards: Runs, code: String, detail: String }
+    AgentExcluded "job.agent_excluded" { agent: String, until: String }
+    AgentReadmitted "job.agent_readmitted" { agent: String }
     ShardSkipped "shard.skipped" { shards: Runs }
     ShardReportedFailed "shard.reported_failed" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String,

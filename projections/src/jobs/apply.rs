@@ -17,7 +17,7 @@ pub(crate) enum Progress {
     Failed,
     /// Results were accepted this long after their assignment.
     Accepted { turnaround_ms: u64 },
-    /// Accepted results were not signed in time.
+    /// Accepted results were not signed in time, or their tasks run again.
     Voided,
     /// Signed results were folded into an accumulator.
     Folded,
@@ -25,7 +25,7 @@ pub(crate) enum Progress {
     Unfolded,
     /// Shards with recalled results were queued again.
     Requeued,
-    /// Started shards were given up without a result, because their stage will be discarded.
+    /// Started shards were given up without a result: they are abandoned tasks, or their stage will be discarded.
     Skipped,
 }
 
@@ -158,6 +158,9 @@ impl Jobs {
         self.update(id, |job| {
             job.shard_count += stage.shards.count();
             job.stages.push(stage);
+            if let reused @ 1.. = job.reused_task_count() {
+                (job.accepted_count, job.folded_count, job.succeeded_task_count) = (reused, reused, reused);
+            }
         });
         self.set_unfunded(id, true);
     }
@@ -240,6 +243,37 @@ impl Jobs {
         });
     }
 
+    /// Counts a task that has its row, and returns the row's sequence number.
+    pub(crate) fn finish_task(&mut self, id: JobId, has_succeeded: bool, now: Now) -> u64 {
+        // A signature belongs to no job, but clients have to see that this one has changed.
+        self.touch(id, now);
+        let job = self.job_mut(id);
+        job.succeeded_task_count += u64::from(has_succeeded);
+        job.failed_task_count += u64::from(!has_succeeded);
+        let is_last = job.succeeded_task_count + job.failed_task_count == job.shard_count;
+        let failures_max = if is_last { Some(1) } else { job.tasks.and_then(|tasks| tasks.max_failures) };
+        if job.ended.is_none() && failures_max.is_some_and(|max| job.failed_task_count >= max.max(1)) {
+            self.with_failed_tasks.get_or_insert_with(id, || now.index);
+        }
+        self.row_count += 1;
+        self.row_count
+    }
+
+    /// Keeps a job's tasks away from an agent, or lets it have them again.
+    pub(crate) fn set_excluded(&mut self, id: JobId, agent: AgentId, is_excluded: bool) {
+        let stage = self.job_mut(id).stages.last_mut().expect("the job has a plan");
+        let excluded = &mut Arc::make_mut(&mut stage.demand).excluded;
+        match excluded.binary_search(&agent) {
+            Err(at) if is_excluded => excluded.insert(at, agent),
+            Ok(at) if !is_excluded => drop(excluded.remove(at)),
+            _ => panic!("an exclusion must start and end only once"),
+        }
+    }
+
+    pub(crate) fn record_deletion(&mut self, project: ProjectId, index: EventIndex) {
+        self.last_deletions.insert(project, index);
+    }
+
     pub(crate) fn set_evidence(&mut self, id: JobId, evidence: Digest) {
         self.job_mut(id).evidence = evidence;
     }
@@ -284,6 +318,7 @@ impl Jobs {
         self.end_effect(id);
         self.set_unfunded(id, false);
         self.set_deadline_indexed(id, false);
+        self.with_failed_tasks.remove(&id);
         self.update(id, |job| {
             (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
             (job.paused, job.started_count) = (None, 0);

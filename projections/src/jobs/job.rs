@@ -294,11 +294,11 @@ impl Job {
         self.submitted.limits.deadline_ms.map(|ms| self.created_at.after(DurationMs(ms)))
     }
 
-    /// Returns the adapter of an open job.
+    /// Returns the adapter of a job that is open, or that has tasks whose results are not signed yet.
     ///
     /// # Panics
     /// If this build lacks it, which [`World::check_open_jobs`](crate::World::check_open_jobs) and
-    /// [`World::fold`](crate::World::fold) rule out for open jobs. A finished job may outlive its adapter.
+    /// [`World::fold`](crate::World::fold) rule out for those jobs. Any other may outlive its adapter.
     pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
         adapters.adapter(&self.submitted.kind, self.submitted.adapter_version).expect("every open job has an adapter")
     }

@@ -55,13 +55,19 @@ pub struct Jobs {
     deadlines: CowMap<(Timestamp, JobId), ()>,
     /// Finished jobs that no event can change any more, by the time at which they ended.
     settled: CowMap<(Timestamp, JobId), ()>,
+    /// Open jobs that have to fail because of their tasks, with the events that finished the deciding ones.
+    with_failed_tasks: CowMap<JobId, EventIndex>,
+    /// Each project's last `job.deleted` event.
+    last_deletions: CowMap<ProjectId, EventIndex>,
+    /// The number of tasks that have ever finished.
+    row_count: u64,
     /// `None` for the default.
     retire_after: Option<DurationMs>,
     /// The highest id of any job that has retired.
     retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, settled; retire_after, retired_max });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -153,7 +159,7 @@ impl Jobs {
         let job = self.open(id).filter(|job| job.state != JobState::Verifying)?;
         let effect = if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             EffectId::Plan { job: id, stage: job.stages.len() as u16 }
-        } else if job.is_complete() && job.result.is_none() {
+        } else if job.is_complete() && job.result.is_none() && job.failed_task_count == 0 {
             EffectId::Reduce { job: id, version: 1 }
         } else {
             return None;
@@ -180,6 +186,21 @@ impl Jobs {
 
     pub(crate) fn projects_awaiting_midnight(&self) -> impl Iterator<Item = ProjectId> {
         self.awaiting_midnight.keys().copied()
+    }
+
+    /// Returns a job that has to fail because of its tasks.
+    pub(crate) fn first_with_failed_tasks(&self) -> Option<JobId> {
+        self.with_failed_tasks.first_key().copied()
+    }
+
+    /// Returns the event since which a job has to fail because of its tasks.
+    pub(crate) fn tasks_failed_at(&self, id: JobId) -> Option<EventIndex> {
+        self.with_failed_tasks.get(&id).copied()
+    }
+
+    /// Returns the last event that deleted one of a project's jobs, or 0.
+    pub(crate) fn last_deletion(&self, project: ProjectId) -> EventIndex {
+        self.last_deletions.get(&project).copied().unwrap_or_default()
     }
 
     /// Returns the earliest deadline of any open job.

@@ -1,7 +1,7 @@
 //! Routes each event to the subsystems that it concerns.
 
 use super::verification::{recall, spot_checks, trust};
-use super::{agents, jobs, payments, results, scheduling};
+use super::{agents, jobs, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::*;
@@ -109,6 +109,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ShardReportedFailed(e) => scheduling::apply::reported_failed(world, e),
         Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
         Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
+        Event::ShardAbandoned(e) => tasks::attempts::abandoned(world, e),
+        Event::AgentExcluded(e) => tasks::attempts::excluded(world, e),
+        Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 
         Event::ResultReceived(e) => results::apply::received(world, e),
         Event::ResultAccepted(e) => results::apply::accepted(world, e),

@@ -73,7 +73,8 @@ pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
     let now = world.now();
-    world.tenants.blobs_mut().record(e, now);
+    let is_output = e.name.is_some() || e.job.is_some_and(|job| world.jobs[job].tasks.is_some());
+    world.tenants.blobs_mut().record(e, is_output, now);
     let Some((agent, lease)) = e.uploader else { return };
     let assigned = world.scheduler.leases().find(agent, lease).expect("admitted with this lease").assigned;
     world.tenants.blobs_mut().count_upload(lease.job, (assigned, lease.shard), e);

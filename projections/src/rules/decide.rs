@@ -1,7 +1,7 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
-use super::{agents, jobs, payments, results, scheduling};
+use super::{agents, jobs, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
@@ -63,6 +63,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     results::decide::accept_or_reject(d);
     scheduling::revoke::lost_races(d);
     scheduling::retry::requeue_ended_leases(d);
+    tasks::attempts::abandon_crashing(d);
     verdicts::judge_answers(d);
     trust::grant_requests(d);
     trust::suspend_arrivals(d);
@@ -75,6 +76,9 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // Clean up what has timed out or lost its purpose.
     results::decide::void_unsigned(d);
     scheduling::revoke::overdue_leases(d);
+    tasks::rows::fail_jobs(d);
+    tasks::rows::requeue_reruns(d);
+    tasks::attempts::readmit_due(d);
     scheduling::revoke::leases_of_finished_jobs(d);
     recall::requeue_recalled(d);
 
@@ -124,6 +128,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     ];
     let times = [
         scheduler.next_retry_time(*at),
+        scheduler.tasks().next_readmission().map(|(until, ..)| until),
         jobs.next_deadline().map(|(deadline, _)| deadline),
         jobs.next_retirement().map(|(due, _)| due),
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),

@@ -19,6 +19,7 @@ mod jobs;
 mod payments;
 mod results;
 mod scheduling;
+mod tasks;
 mod verification;
 
 pub use deletion::{RETENTION_MS, undeletable};
@@ -97,9 +98,12 @@ impl World {
     /// Checks that this build can run all open jobs. Call it on a state that was loaded from a snapshot.
     ///
     /// # Errors
-    /// If an open job needs an adapter version that this build lacks. Finished jobs need no adapter.
+    /// If an open job needs an adapter version that this build lacks. Finished jobs need none once their tasks have rows.
     pub fn check_open_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-        let mut open = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
+        let mut open = self
+            .jobs
+            .iter()
+            .filter(|(id, job)| job.ended.is_none() || job.tasks.is_some() && !self.jobs.is_settled(*id));
         open.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
     }
 

@@ -2,19 +2,21 @@
 //!
 //! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
 //! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
-//! at stragglers.
+//! at stragglers. [`tasks`] has what is specific to jobs with tasks.
 
 mod fair_share;
 mod leases;
 mod leasing;
 mod placement;
 mod speculation;
+mod tasks;
 mod terms;
 mod timing;
 mod workers;
 
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
+pub(crate) use tasks::{Rerun, TaskHistory};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
@@ -31,6 +33,7 @@ use forge_event::*;
 use placement::Locality;
 use serde::{Deserialize, Serialize};
 use speculation::Speculation;
+use tasks::Tasks;
 use timing::TimingProfiles;
 
 /// Maximum number of agents remembered as having failed a shard.
@@ -60,6 +63,8 @@ pub struct Retry {
     pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
     /// The agents that crashed while they were running the shard, most recent first.
     pub crashed: Vec<AgentId>,
+    /// Whether every agent that could run the task has failed it, so that there is no point in waiting for another.
+    has_no_alternative: bool,
 }
 
 /// Puts `item` first in a list of at most [`AVOID_COUNT_MAX`] distinct items.
@@ -87,12 +92,13 @@ impl Retry {
     pub(crate) fn has_history_of(&self, other: &Retry) -> bool {
         (self.attempt, &self.avoid, self.overruns, &self.crashed)
             == (other.attempt, &other.avoid, other.overruns, &other.crashed)
+            && self.has_no_alternative == other.has_no_alternative
             && self.stallers().eq(other.stallers())
     }
 
     /// Returns the time from which the agents in `avoid` may get the shard again.
     pub(crate) fn avoids_until(&self) -> Timestamp {
-        self.ready_at.after(AVOID_TIME)
+        if self.has_no_alternative { self.ready_at } else { self.ready_at.after(AVOID_TIME) }
     }
 }
 
@@ -121,12 +127,16 @@ pub struct JobWork {
     pub shape: u32,
     pub priority: u8,
     pub is_paused: bool,
+    /// Whether so many of its tasks are requeued that no new ones start.
+    pub(crate) is_backlogged: bool,
     pub unassigned: Vec<UnassignedRun>,
     /// The highest attempt number of any shard.
     pub last_attempt: AttemptNumber,
     retries: CowMap<ShardIndex, Retry>,
     /// Attempts that do not count as failures of the shard: the agent was lost, did not sign, or ran out of disk.
     excused: CowMap<ShardIndex, AttemptNumber>,
+    /// The unfinished tasks whose program has already run.
+    histories: CowMap<ShardIndex, TaskHistory>,
     accepted: ShardSet,
 }
 
@@ -144,6 +154,9 @@ impl JobWork {
         let mut demand = Cow::Borrowed(job.demand(shard));
         if self.retry(shard).is_some_and(Retry::is_suspect) {
             demand.to_mut().sharing = Sharing::Exclusive;
+        }
+        if let Some(bytes) = self.task_history(shard).memory_bytes {
+            demand.to_mut().required.mem_bytes_min = bytes;
         }
         demand
     }
@@ -192,9 +205,10 @@ pub struct Scheduler {
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
+    tasks: Tasks,
 }
 
-impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing; shapes });
+impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing, tasks; shapes });
 
 impl Scheduler {
     /// Returns the work of an open, admitted job.
@@ -324,7 +338,9 @@ impl Scheduler {
     }
 
     fn enqueue(&mut self, id: JobId) {
-        if let Some(work) = self.work.get(&id).filter(|work| !work.is_paused && !work.unassigned.is_empty()) {
+        if let Some(work) =
+            self.work.get(&id).filter(|work| !work.is_paused && !work.is_backlogged && !work.unassigned.is_empty())
+        {
             self.fair_share.add(work.queue(), id, work.priority, self.shapes.len());
         }
     }
@@ -333,7 +349,7 @@ impl Scheduler {
     pub(crate) fn requeue(&mut self, e: &ShardRequeued, agent: AgentId, now: crate::cluster::Now) {
         let wait_ms = match e.reason {
             // The shard is not at fault, so another agent may start at once.
-            RequeueReason::Revoked | RequeueReason::Voided => 0,
+            RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::OutOfMemory => 0,
             _ => (BACKOFF_MS << e.attempt.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
         };
         let ready_at = now.at.after(DurationMs(wait_ms));
@@ -346,6 +362,7 @@ impl Scheduler {
             match e.reason {
                 // A lost agent may have the shard again when it returns.
                 RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
+                RequeueReason::OutOfMemory => {}
                 _ => remember(&mut retry.avoid, agent),
             }
             if e.reason == RequeueReason::Crashed {
@@ -366,15 +383,15 @@ impl Scheduler {
     }
 
     /// Marks requeued shards as done without a result, and reports the events that requeued them.
-    pub(crate) fn skip(&mut self, e: &ShardSkipped, mut because: impl FnMut(EventIndex)) {
-        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are skipped");
-        for shard in e.shards.iter() {
+    pub(crate) fn skip(&mut self, job: JobId, shards: &Runs, mut because: impl FnMut(EventIndex)) {
+        let work = self.work.get_mut(&job).expect("only shards of open jobs are skipped");
+        for shard in shards.iter() {
             let retry = work.retries.remove(&shard).expect("a skipped shard has just been requeued");
-            self.backoff.remove(&(retry.ready_at, e.job, shard));
+            self.backoff.remove(&(retry.ready_at, job, shard));
+            self.speculation.forget_shard(job, shard);
             because(retry.origin);
         }
-        work.accepted.insert_all(&e.shards);
-        self.speculation.forget_shards(e.job, &e.shards);
+        work.accepted.insert_all(shards);
     }
 
     /// Adopts a job's priority and whether it is paused. A paused job keeps its leases and gets no new ones.
@@ -415,6 +432,7 @@ impl Scheduler {
         self.fair_share.forget(work.queue(), id);
         self.speculation.forget_job(id);
         self.locality.forget_job(id);
+        self.tasks.forget_job(id);
         for (shard, retry) in work.pending_retries() {
             self.backoff.remove(&(retry.ready_at, id, shard));
         }
@@ -426,7 +444,8 @@ impl Scheduler {
     }
 }
 
-/// Returns whether an attempt that ended for this reason says nothing about the shard.
+/// Returns whether an attempt that ended for this reason does not count against the shard's limit of attempts.
 pub(crate) fn is_excused(reason: RequeueReason) -> bool {
     matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull)
+        || reason.follows_failed_task()
 }

@@ -150,6 +150,10 @@ impl Speculation {
         losers
     }
 
+    pub(super) fn forget_shard(&mut self, job: JobId, shard: ShardIndex) {
+        self.races.remove(&(job, shard));
+    }
+
     pub(super) fn forget_shards(&mut self, job: JobId, shards: &Runs) {
         self.races.retain(|(of, shard), _| *of != job || !shards.contains(*shard));
     }

@@ -303,7 +303,9 @@ impl Workers {
 
     /// Returns whether an agent could run a shard if it were idle, going by its current or last session.
     pub fn meets(&self, id: AgentId, demand: &Demand) -> bool {
-        self[id].capacity.covers(demand.resources()) && self.class_of(id).is_some_and(|class| class.meets(demand))
+        self[id].capacity.covers(demand.resources())
+            && !demand.excludes(id)
+            && self.class_of(id).is_some_and(|class| class.meets(demand))
     }
 
     /// Returns whether [`Workers::meets`] holds for any agent.
@@ -339,7 +341,7 @@ impl Workers {
 
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
-        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && is_eligible(*id);
+        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !demand.excludes(*id) && is_eligible(*id);
         self.ready_classes(|class| class.meets(demand))
             .filter_map(|class| self.ready.of(class).map(|(rank, ())| *rank).find(fits))
             .collect()

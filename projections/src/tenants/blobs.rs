@@ -5,6 +5,7 @@
 //! * An upload holds it until it is deleted.
 //! * An open job holds its inputs and everything that it writes.
 //! * A job that succeeded holds its outputs until the job is deleted.
+//! * So does a job with tasks, however it ended. Its outputs are all that it wrote, and those of the job that it reuses.
 
 use crate::cluster::Now;
 use crate::collections::CowMap;
@@ -151,8 +152,8 @@ impl Blobs {
         self.uploads.insert((job, (attempt, e.digest)), e.bytes);
     }
 
-    /// Records a blob, which its job or else the upload then holds.
-    pub(crate) fn record(&mut self, e: &BlobRecorded, now: Now) {
+    /// Records a blob, which its job or else the upload then holds. `is_output` declares it an output of that job.
+    pub(crate) fn record(&mut self, e: &BlobRecorded, is_output: bool, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
             self.known.insert((e.digest, e.project), Blob { bytes: e.bytes, recorded: now.index, ..Blob::default() });
             self.of_project.insert((e.project, now.index), e.digest);
@@ -160,7 +161,7 @@ impl Blobs {
             (usage.bytes, usage.count) = (usage.bytes + e.bytes, usage.count + 1);
         }
         if let Some(job) = e.job {
-            self.add_holder(e.project, e.digest, job, e.name.is_some());
+            self.add_holder(e.project, e.digest, job, is_output);
         }
         self.update(e.project, e.digest, |blob| {
             blob.is_uploaded |= e.job.is_none();
@@ -181,16 +182,23 @@ impl Blobs {
         }
     }
 
+    /// Makes the outputs of the finished job `from` outputs of an open job as well.
+    pub(crate) fn share_outputs(&mut self, project: ProjectId, from: JobId, job: JobId) {
+        for (digest, _) in self.held_by(project, from) {
+            self.add_holder(project, digest, job, true);
+        }
+    }
+
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
     }
 
-    /// Releases what a job holds when it finishes, except the outputs of one that `has_succeeded`.
-    pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, has_succeeded: bool, at: Timestamp) {
+    /// Releases what a job holds when it finishes, except its outputs if it `keeps_outputs`.
+    pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, keeps_outputs: bool, at: Timestamp) {
         self.uploads.take_of(job);
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.held_by(project, job) {
-            let is_kept = is_output && has_succeeded;
+            let is_kept = is_output && keeps_outputs;
             if !is_kept {
                 self.remove_holder(project, digest, job);
             }

@@ -94,6 +94,8 @@ pub(crate) struct BatchContext {
 
     pub ended_leases: VecDeque<EndedLease>,
     pub lost_races: VecDeque<LostRace>,
+    /// Tasks that have to be abandoned, each with the attempt and the agent that it crashed last.
+    pub crashing_tasks: Vec<(AgentId, LeaseId)>,
     /// The last `attempt.logged` event, until the failure that it belongs to arrives.
     pub attempt_log: Option<(LeaseId, String)>,
     /// The last job that had shards requeued, and the event that ended their leases.

@@ -73,7 +73,8 @@ impl LeasesExclusiveAndFenced {
                 self.end(e.job, e.agent, e.attempt, &e.shards)
             }
             Event::ShardRequeued(e) => {
-                if matches!(e.reason, RequeueReason::Voided | RequeueReason::Recalled) {
+                if matches!(e.reason, RequeueReason::Voided | RequeueReason::Recalled) || e.reason.follows_failed_task()
+                {
                     for shard in e.shards.iter() {
                         self.accepted.remove(&(e.job, shard));
                         let last = self.attempts.entry((e.job, shard)).or_default();

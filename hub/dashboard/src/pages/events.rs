@@ -69,6 +69,9 @@ fn details(data: EventData) -> Option<String> {
         }
         ShardAssigned { shards, agent, .. } => format!("{} assigned to {agent}", shard_list(&shards)),
         ShardRequeued { shards, reason, .. } => format!("{} requeued: {}", shard_list(&shards), reason.name()),
+        ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
+        AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
+        AgentReadmitted { agent } => format!("Agent {agent} readmitted to the job"),
         ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
         ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),
         ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),

@@ -135,6 +135,12 @@ impl Attempts {
                             attempt.outcome = Some(AttemptOutcome::Recalled);
                         }
                     }
+                    if let Some((_, attempt)) =
+                        self.attempt(shard, e.attempt).filter(|_| e.reason.follows_failed_task())
+                    {
+                        (attempt.outcome, attempt.reason) =
+                            (Some(AttemptOutcome::Failed), Some(e.reason.name().into()));
+                    }
                     let outcome = self.attempt(shard, e.attempt).and_then(|(_, attempt)| attempt.outcome.as_mut());
                     if let (RequeueReason::Voided, Some(outcome)) = (e.reason, outcome) {
                         *outcome = AttemptOutcome::Voided;

@@ -4,7 +4,7 @@ use forge_event::*;
 use forge_projections::World;
 
 /// Whether an event reveals a spot check of an active job, or its outcome. Most attempts after the first are spot
-/// checks, so all of them are hidden until the job finishes.
+/// checks, so all of them are hidden until the job finishes. Tasks have none.
 pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
     let job = match event {
         Event::SpotCheckChosen(e) => e.job,
@@ -89,6 +89,9 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::JobRetired(_)
         | Event::RetentionChanged(_)
         | Event::ShardRequeued(_)
+        | Event::ShardAbandoned(_)
+        | Event::AgentExcluded(_)
+        | Event::AgentReadmitted(_)
         | Event::CreditHeld(_)
         | Event::CreditVoided(_)
         | Event::CreditReleased(_)
@@ -107,5 +110,5 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentRemoved(_)
         | Event::TrustLevelRequested(_) => return false,
     };
-    world.jobs.get(job).is_some_and(|job| job.ended.is_none())
+    world.jobs.get(job).is_some_and(|job| job.ended.is_none() && job.tasks.is_none())
 }

@@ -1,5 +1,6 @@
 //! Operations on a submitted job: update, pause, resume, cancel and retry.
 
+use super::job_reuse;
 use super::jobs::{explained, submit_fact};
 use super::plan::check_inputs;
 use crate::ingress::long_poll::LongPoll;
@@ -10,7 +11,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use forge_api::change::{self, ChangeRequest};
+use forge_api::change::{self, ChangeRequest, Retry, RetryRequest};
 use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
 use forge_api::{Code, Problem, submit};
@@ -93,15 +94,16 @@ async fn apply(
 
 /// Resubmits a failed, cancelled or recalled job as a new job.
 ///
-/// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority and
-/// limits.
+/// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
+/// limits and requirements. With `failed_only`, the new job runs only the tasks that did not succeed, and has the rows
+/// and files of the others even after the original is deleted.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ChangeRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let adapters = request.hub().adapters();
-    let submission = view.find(|world| {
+    let (mut submission, reused) = view.find(|world| {
         let (job, known) = request.job(world, &id)?;
         let is_recalled = world.verification.recalled_at(known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
@@ -109,11 +111,16 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        let again = change::retry(&body, job, &known.submitted).map_err(Problem::fields)?;
-        submit::read(&again, known.project(), adapters).map_err(Problem::fields)
+        let Retry { request: again, is_failed_only } =
+            change::retry(&body, job, &known.submitted, known.tasks.is_some()).map_err(Problem::fields)?;
+        let submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
+        Ok((submission, is_failed_only.then_some(job)))
     })?;
     if request.earlier_commit(&body)?.is_none() {
         check_inputs(&request, &submission).await?;
+        if let Some(job) = reused {
+            submission.fact.reuses = job_reuse::of(&request, job, &submission.fact).await?;
+        }
     }
     let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))

@@ -187,6 +187,9 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         ShardRequeued { job, shards: runs(), reason: RequeueReason::Voided, attempt: 2 }.into(),
+        ShardAbandoned { job, agent, shards: runs(), code: "lost".into(), detail: "no result".into() }.into(),
+        AgentExcluded { job, agent, until: Timestamp(1_795_428_963_221) }.into(),
+        AgentReadmitted { job, agent }.into(),
         LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),

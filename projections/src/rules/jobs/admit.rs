@@ -7,6 +7,7 @@ use crate::demand::{Demand, size};
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::rules::results::admit::check_inline;
+use crate::rules::tasks;
 use crate::verification::providers_needed;
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -63,6 +64,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     })?;
 
     check_inputs_exist(world, e)?;
+    tasks::reuse::admit(world, e, adapter)?;
     check_verifiable(world, e, adapters)?;
     check_project_limits(world, e.project, adapter.accumulator_bytes_expected(&e.spec), e.allow_wait)?;
     check_schedulable(world, e)
@@ -321,6 +323,10 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let Run { first, last } = e.shards;
     ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
         Rejection::internal("a stage's shards must follow those of the previous stage")
+    })?;
+    let last_pending = job.submitted.reuses.as_ref().and_then(|reuse| reuse.pending.0.last());
+    ensure((job.tasks.is_none() || e.last) && last_pending.is_none_or(|run| run.last <= last), || {
+        Rejection::internal("a job with tasks must have one stage, which includes all pending tasks")
     })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")

@@ -4,6 +4,7 @@ use super::funding;
 use crate::adapter::{Adapters, Plan};
 use crate::demand::Demand;
 use crate::jobs::{EFFECT_TRIES_MAX, Failure, JobState, Progress, Stage};
+use crate::rules::tasks;
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
 use forge_event::*;
@@ -17,6 +18,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     let (id, blobs) = (JobId::from_event(world.batch.index), world.tenants.blobs_mut());
     blobs.hold_inputs(e.project, id, &e.inputs);
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
+    tasks::reuse::submitted(world, id, e);
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {
@@ -75,7 +77,10 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let inputs = job.submitted.inputs.iter().filter_map(|digest| world.tenants.blobs().get(job.project(), digest));
     world.scheduler.add_job(e.job, job, inputs.map(|blob| blob.bytes).sum());
     let (_, stage) = job.current_stage();
-    world.scheduler.queue_shards(e.job, job, &[stage.shards], world.batch.index);
+    match &job.submitted.reuses {
+        Some(reuse) => world.scheduler.queue_pending_tasks(e.job, job, stage.shards, &reuse.pending, world.batch.index),
+        None => world.scheduler.queue_shards(e.job, job, &[stage.shards], world.batch.index),
+    }
     world.batch.because(stage.planned);
 }
 
@@ -127,6 +132,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
     let cause = pending.map(|pending| pending.cause).or_else(|| match e.code.as_str() {
         Failure::DEADLINE => None,
+        Failure::TASKS => world.jobs.tasks_failed_at(e.job),
         Failure::QUOTA | Failure::NO_PRICE | Failure::ACCUMULATOR_TOO_LARGE => {
             world.jobs[e.job].stages.last().map(|stage| stage.planned)
         }
@@ -154,7 +160,8 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     }
     world.aggregation.partial_shards_mut().remove_job(id);
     world.ledger.remove_job(id);
-    world.tenants.blobs_mut().finish_job(project, id, state == JobState::Succeeded, world.at);
+    let keeps_outputs = state == JobState::Succeeded || world.jobs[id].tasks.is_some();
+    world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
     world.scheduler.remove_job(id);
     crate::rules::agents::job_finished(world, id);
     world.batch.chosen.retain(|chosen| chosen.result.lease.job != id);

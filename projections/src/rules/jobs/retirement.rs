@@ -43,6 +43,7 @@ pub fn retired(world: &mut World, id: JobId) {
     let (job, checks) = (world.jobs.retire(id), world.verification.of_job(id));
     world.verification.remove_job(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {
+        world.batch.retired_changes.extend(job.tasks.map(|_| RetiredChange::RemoveJob(id)));
         return world.batch.because(deleted);
     }
     world.batch.because(job.ended);

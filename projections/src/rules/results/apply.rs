@@ -7,6 +7,7 @@ use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::retirement;
 use crate::rules::payments;
 use crate::rules::scheduling::apply::end_without_result;
+use crate::rules::tasks;
 use crate::rules::verification::{recall, sampling, spot_checks, trust};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
@@ -59,6 +60,9 @@ pub fn accepted(world: &mut World, e: &ResultAccepted) {
     } else {
         advance(world, e.job, Progress::Accepted { turnaround_ms }, count);
         add_evidence(world, e.job);
+        if world.jobs[e.job].tasks.is_some() {
+            tasks::attempts::accepted(world, e);
+        }
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
         world.verification.trust_mut().record_success(e.agent);
     }
@@ -118,6 +122,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
         }
     }
 
+    tasks::rows::signed(world, agent, &mut results, adapters);
     results.retain(|result| world.jobs.open(result.lease.job).is_some());
     let of = |outcome| {
         let results = results.iter().filter(move |result| result.outcome == outcome);

@@ -61,7 +61,7 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         for ((job, attempt, is_spot_check), accruals) in groups {
             if !is_spot_check && d.world.jobs.open(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
-                requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, None);
+                requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
             }
             let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
             accruals.into_iter().for_each(|(shard, accrual)| by_accrual.entry(accrual).or_default().push(shard));

@@ -4,8 +4,8 @@ use super::assign::terms;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
-use crate::rules::results;
 use crate::rules::verification::trust;
+use crate::rules::{results, tasks};
 use crate::scheduler::LeaseEnd;
 use crate::world::{EndedLease, ReportedFailure, World};
 use forge_event::*;
@@ -101,6 +101,8 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     let agent = if e.reason == RequeueReason::Voided {
         results::apply::void(world, e)
+    } else if e.reason.follows_failed_task() {
+        tasks::rows::withdraw(world, e)
     } else {
         let at = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);
         let ended =
@@ -122,4 +124,7 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     }
     let now = world.now();
     world.scheduler.requeue(e, agent, now);
+    if world.jobs[e.job].tasks.is_some() {
+        tasks::attempts::requeued(world, e, agent);
+    }
 }

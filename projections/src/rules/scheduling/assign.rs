@@ -103,7 +103,7 @@ fn assign_retries(d: &mut Decider<'_>) {
         let is_alike = |&(at, of, other): &(Timestamp, JobId, ShardIndex)| {
             (at, of) == (ready_at, job)
                 && work.retry(other).is_some_and(|other| other.has_history_of(retry))
-                && *world.jobs[job].demand(other) == *world.jobs[job].demand(shard)
+                && work.demand(&world.jobs[job], other) == demand
         };
         let is_witness = |id| !retry.is_suspect() || crashes::is_witness(world, (job, shard), retry, id);
         // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
@@ -194,7 +194,8 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
         let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
         let has_room = !speculation.has_newer(job, shard, grant.attempt) && speculation.has_room(job, shard);
-        if is_progressing || !has_room || retry.is_some_and(Retry::is_suspect) {
+        let needs_more = world.scheduler.work(job).is_some_and(|work| work.task_history(shard).memory_bytes.is_some());
+        if is_progressing || !has_room || needs_more || retry.is_some_and(Retry::is_suspect) {
             continue;
         }
         let mut excluded = speculation.race(job, shard).map_or_else(|| alloc::vec![holder], |race| race.agents.clone());

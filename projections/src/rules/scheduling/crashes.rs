@@ -1,7 +1,7 @@
 //! Shards that crash their agent.
 //!
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
-//! second crash can be blamed on it.
+//! second crash can be blamed on it. That fails its job or, if it is a task, only the task.
 
 use super::apply::end_without_result;
 use super::retry::has_other_provider;
@@ -19,7 +19,11 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
         let is_live = world.scheduler.leases().holds(agent, lease);
         let was_revoked = retry.is_some_and(|retry| retry.lost.contains(&(agent, attempt)));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
-        if ran_alone && retry.is_some_and(|retry| retry.is_suspect() && is_witness(world, (job, shard), retry, agent)) {
+        let is_guilty =
+            ran_alone && retry.is_some_and(|retry| retry.is_suspect() && is_witness(world, (job, shard), retry, agent));
+        if is_guilty && world.jobs[job].tasks.is_some() {
+            world.batch.crashing_tasks.push((agent, lease));
+        } else if is_guilty {
             let detail = format!(
                 "shard {job}.{shard} crashed the agent that ran it, and did so again when it was retried alone; if it \
                  ran out of memory, reserve more with `requirements.mem_bytes_min`"

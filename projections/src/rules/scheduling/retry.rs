@@ -1,8 +1,10 @@
 //! Requeueing shards whose attempt ended without a result, and deciding when to give up on their job.
 
+use crate::adapter::Adapter;
 use crate::jobs::Failure;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::decide::fail;
+use crate::rules::tasks;
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
 use crate::world::{ReportedFailure, World};
 use alloc::format;
@@ -11,16 +13,16 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 /// The default of `limits.max_attempts`.
-const ATTEMPTS_MAX: u16 = 5;
+pub const ATTEMPTS_MAX: u16 = 5;
 /// A job fails when a shard reaches this attempt number for any reason. Higher numbers are left for spot checks.
 pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
-const PERMANENT_ATTEMPTS: u16 = 2;
+pub const PERMANENT_ATTEMPTS: u16 = 2;
 /// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
 /// like any other, because an agent chooses the size of its result.
 const OVERSIZED_RESULT: [&str; 2] = [Failure::HUB_MEMORY, ShardReportedFailed::OVER_QUOTA];
 /// Maximum number of agents that are searched for one of another provider.
-const AGENTS_SEEN_MAX: usize = 256;
+pub const AGENTS_SEEN_MAX: usize = 256;
 /// Maximum number of requeued shards that a job may have at a time.
 const RETRIES_MAX: u64 = 65_536;
 /// Maximum length of the attempt log that a job's error quotes.
@@ -30,24 +32,26 @@ const QUOTED_BYTES_MAX: usize = 1024;
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
     while let Some(ended) = d.world.batch.ended_leases.front().cloned() {
         match d.world.jobs.open(ended.requeue.job) {
-            Some(_) => requeue(d, ended.requeue, ended.reported),
+            Some(_) => requeue(d, ended.requeue, ended.agent, ended.reported),
             None => drop(d.world.batch.ended_leases.pop_front()),
         }
     }
 }
 
-/// Requeues shards, and fails their job if they have failed too often.
-pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedFailure>) {
+/// Requeues shards after an attempt by `agent`, and fails their job if they have failed too often. Tasks fail alone.
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<ReportedFailure>) {
+    if d.world.jobs[e.job].tasks.is_some() {
+        return tasks::attempts::requeue(d, e, agent, reported);
+    }
     let (id, reason, attempt, first) = (e.job, e.reason, e.attempt, e.shards.0[0].first);
-    let (attempts, resumed) = (counted_attempts(d.world, &e), resumable(d.world, &e));
+    let (attempts, resumed) = (counted_attempts(d.world, id, &e.shards, attempt), resumable(d.world, &e));
     d.emit(e.clone());
     resumed.into_iter().for_each(|resumed| d.emit(resumed));
 
     let (world, job) = (&*d.world, &d.world.jobs[id]);
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&ReportedFailure| {
-        let would_recur = adapter.is_permanent(&reported.code) || OVERSIZED_RESULT.contains(&reported.code.as_str());
-        would_recur && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
+        would_recur(adapter, &reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
     let is_exhausted = !is_excused(reason)
@@ -80,13 +84,18 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedF
     }
 }
 
-/// Returns how many attempts count against the shards: not speculative ones, excused ones or those before a recall.
-fn counted_attempts(world: &World, e: &ShardRequeued) -> AttemptNumber {
-    let (first, work) =
-        (e.shards.0[0].first, world.scheduler.work(e.job).expect("only shards of open jobs are requeued"));
-    let excused = e.shards.iter().map(|shard| work.excused_count(shard)).min().unwrap_or(0);
-    let speculative = world.scheduler.speculation().speculative_count(e.job, first);
-    e.attempt.saturating_sub(world.verification.recalls().attempt_offset(e.job, first) + excused + speculative)
+/// Returns whether a failure with this code would recur however often the attempt was repeated.
+pub fn would_recur(adapter: &dyn Adapter, code: &str) -> bool {
+    adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code)
+}
+
+/// Returns how many of the attempts up to `last` count against shards: not speculative ones, excused ones or those before
+/// a recall.
+pub fn counted_attempts(world: &World, job: JobId, shards: &Runs, last: AttemptNumber) -> AttemptNumber {
+    let (first, work) = (shards.0[0].first, world.scheduler.work(job).expect("only shards of open jobs are requeued"));
+    let excused = shards.iter().map(|shard| work.excused_count(shard)).min().unwrap_or(0);
+    let speculative = world.scheduler.speculation().speculative_count(job, first);
+    last.saturating_sub(world.verification.recalls().attempt_offset(job, first) + excused + speculative)
 }
 
 /// Returns the decisions that resume those shards whose interrupted attempt left a checkpoint.
@@ -103,23 +112,23 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
 }
 
 /// Returns the agents that recently failed a shard.
-fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
+pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
     world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
 }
 
 /// Returns the connected agents that can be given a shard, now or later.
-pub(super) fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
-    let demand = world.jobs[job].demand(shard);
+pub fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
+    let demand = world.scheduler.work(job).expect("the job is open and admitted").demand(&world.jobs[job], shard);
     world.agents.connected().filter(move |id| {
         world.agents[*id].accepts_work()
-            && world.scheduler.workers().meets(*id, demand)
+            && world.scheduler.workers().meets(*id, &demand)
             && world.verification.trust()[*id].lease_limit() > 0
     })
 }
 
 /// Returns whether agents of two providers have failed a shard, or no second provider is available. Otherwise one
 /// provider's agents could collude to fail other people's jobs.
-fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
+pub fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
     let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
     failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, shard, first)
@@ -145,10 +154,16 @@ fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
 ///
 /// The wording blames nobody, because the log is the hub's own if the hub could not check the result.
 fn quote_log(ReportedFailure { code, log }: &ReportedFailure) -> String {
+    let quoted = one_line(log);
+    if quoted.is_empty() { quoted } else { format!(". Last error ({code}): {quoted}") }
+}
+
+/// Joins the lines of an attempt's log, and shortens it to what an error may quote.
+pub fn one_line(log: &str) -> String {
     let mut quoted = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     if quoted.len() > QUOTED_BYTES_MAX {
         quoted.truncate(quoted.floor_char_boundary(QUOTED_BYTES_MAX));
         quoted.push('…');
     }
-    if quoted.is_empty() { quoted } else { format!(". Last error ({code}): {quoted}") }
+    quoted
 }

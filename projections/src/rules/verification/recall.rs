@@ -160,7 +160,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
     let doubted =
         world.verification.recalls().doubted_before(e.job, stage).expect("only shards of a doubted plan are skipped");
     world.verification.recalls_mut().doubt((e.job, doubted), None);
-    world.scheduler.skip(e, |requeued| world.batch.because(requeued));
+    world.scheduler.skip(e.job, &e.shards, |requeued| world.batch.because(requeued));
     e.shards.iter().for_each(|shard| world.aggregation.partial_shards_mut().remove(e.job, shard));
     advance(world, e.job, Progress::Skipped, e.shards.count());
     spot_checks::try_finish_stage(world, e.job);

@@ -4,6 +4,7 @@
 
 mod books;
 pub mod fake;
+mod rows;
 
 use books::Books;
 use fake::ADAPTERS;
@@ -25,6 +26,7 @@ pub struct Hub {
     pub exported: Vec<Exported>,
     pub key: KeyId,
     pub batches: u64,
+    pub rows: rows::Rows,
     books: Books,
 }
 
@@ -39,6 +41,7 @@ impl Hub {
             exported: Vec::new(),
             key: KeyId(5),
             batches: 0,
+            rows: rows::Rows::default(),
             books: Books::default(),
         };
         let node = |number: u8| NodeAdmitted {
@@ -124,6 +127,7 @@ impl Hub {
                 self.exported.push(render(EventPlace::of(index, batch), by, event, Some(meta), world));
             })
             .expect("the follower should accept the leader's batch");
+        self.rows.record(&self.follower);
         assert_eq!(self.follower.head, self.leader.head, "leader and follower logs diverged");
         assert_eq!(self.follower.roots(), self.leader.roots(), "leader and follower states diverged");
     }

@@ -8,6 +8,7 @@ mod prices;
 mod quotas;
 mod recall;
 mod tampering;
+mod tasks;
 
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
@@ -69,6 +70,7 @@ enum Action {
     },
     Cancel(u8),
     Delete(u8),
+    RetryFailed(u8),
     Change {
         job: u8,
         what: u8,
@@ -121,6 +123,7 @@ fn actions() -> impl Strategy<Value = Action> {
         4 => (n(), 0..20u8, any::<bool>()).prop_map(|(agent, cells, bad)| Action::Checkpoint { agent, cells, bad }),
         1 => n().prop_map(Action::Cancel),
         3 => n().prop_map(Action::Delete),
+        3 => n().prop_map(Action::RetryFailed),
         3 => (n(), n(), n()).prop_map(|(job, what, value)| Action::Change { job, what, value }),
         2 => (n(), n()).prop_map(|(project, credits)| Action::Issue { project, credits }),
         1 => Just(Action::NodeLost),
@@ -193,6 +196,9 @@ impl Driver {
                 job.limits.deadline_ms = deadline.map(|ms| 1 + u64::from(ms));
                 job.requirements.cpu_class = (class % 3 == 0).then(|| "avx512".into());
                 job.requirements.gpu = (class % 5 == 0).then(|| "any:2".into());
+                if class % 7 < 3 {
+                    tasks::convert(&mut job, u64::from(shards % 8 + 1), project);
+                }
                 self.jobs.push(JobId(index));
                 vec![self.hub.api_fact(job)]
             }
@@ -243,6 +249,7 @@ impl Driver {
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
                 let bytes = match self.cells_left(job, shards.0[0].first) {
                     _ if byte % 8 == 0 => fake::bad(),
+                    None if self.hub.leader.jobs[job].tasks.is_some() => tasks::result(byte),
                     None => fake::good(byte % 3),
                     Some(cells) => fake::partial(byte % 3, cells),
                 };
@@ -281,6 +288,11 @@ impl Driver {
                 job.map(|job| self.hub.api_fact(JobCancelRequested { job, reason: None })).into_iter().collect()
             }
             Action::Delete(job) => pick(&self.jobs, job).map(|job| deletion::of(&self.hub, job)).unwrap_or_default(),
+            Action::RetryFailed(job) => {
+                let retry = pick(&self.jobs, job).and_then(|job| tasks::retry(&self.hub, job));
+                self.jobs.extend(retry.is_some().then_some(JobId(index)));
+                retry.into_iter().collect()
+            }
             Action::Change { job, what, value } => {
                 let number = u64::from(value);
                 let change = match what % 8 {

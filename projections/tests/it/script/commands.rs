@@ -278,6 +278,10 @@ impl Runner {
             let option = |name: &str| command.options.contains_key(name).then(|| command.number(name, 0));
             (job.adapter_version, job.spec) = (fake::TASKS.version, fake::task_spec(shards, option));
         }
+        if let Some(earlier) = command.options.get("reuses").map(|name| self.jobs[*name]) {
+            let as_of = EventIndex(command.number("as_of", self.hub.leader.head.events));
+            job.reuses = Some(Reuse { job: earlier, pending: self.hub.rows.pending(earlier, shards), as_of });
+        }
         job.limits.max_credits = command.options.get("max").map(|m| credits(m));
         job.limits.deadline_ms = command.options.get("deadline").map(|d| milliseconds(d));
         job.limits.max_attempts = command.options.get("attempts").map(|n| n.parse().unwrap());

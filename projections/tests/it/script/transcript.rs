@@ -1,7 +1,10 @@
 //! Formats the transcript: one line per decision, plus the output of `show`.
 
 use super::Runner;
+use crate::harness::fake::TASKS;
 use forge_event::*;
+use forge_projections::RowOutcome;
+use forge_projections::adapter::Adapter;
 use forge_projections::explain::Explainer;
 use forge_projections::export::Exported;
 use serde_json::Value;
@@ -66,6 +69,9 @@ impl Runner {
             "shard.requeued" => format!("{} after attempt {attempt}: {}", shards(), text("reason")),
             "job.retired" => self.name_of(&text("job")),
             "shard.skipped" => shards(),
+            "shard.abandoned" => format!("{} on {agent} with {}: {}", shards(), text("code"), text("detail")),
+            "job.agent_excluded" => format!("{agent} from {job} until {}s", seconds(&text("until"))),
+            "job.agent_readmitted" => format!("{agent} to {job}"),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
             "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
@@ -124,6 +130,17 @@ impl Runner {
                     job.folded_count,
                     Credits(job.charged)
                 )
+            }
+            ["rows", "of", name] => {
+                let lines = self.hub.rows.of(self.jobs[name]).map(|row| {
+                    let outcome = match &row.outcome {
+                        RowOutcome::Result(result) => format!("{:?}", TASKS.task_outcome(result).verdict),
+                        RowOutcome::Abandoned { code, .. } => format!("Abandoned ({code})"),
+                    };
+                    let [job, agent] = [row.job.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));
+                    format!("{job}/{}: {outcome} on {agent}, attempt {}, at {}\n", row.task, row.attempt, row.recorded)
+                });
+                lines.collect::<String>() + "(end of rows)"
             }
             ["traces", "of", name] => {
                 format!("{name} is mentioned in {:?}", crate::harness::traces(world, self.jobs[name]))

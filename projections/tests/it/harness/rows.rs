@@ -1,0 +1,56 @@
+//! A model of the rows in the projection on disk, checked against the state after every batch of every test.
+
+use forge_event::*;
+use forge_projections::jobs::JobState;
+use forge_projections::{RetiredChange, TaskRow, World};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub struct Rows {
+    tables: BTreeMap<JobId, BTreeMap<ShardIndex, TaskRow>>,
+    last_sequence: u64,
+}
+
+impl Rows {
+    /// Returns a job's rows by task.
+    pub fn of(&self, job: JobId) -> impl Iterator<Item = &TaskRow> {
+        self.tables.get(&job).into_iter().flat_map(BTreeMap::values)
+    }
+
+    /// Returns those of a job's `total` tasks that have not succeeded.
+    pub fn pending(&self, job: JobId, total: u64) -> Runs {
+        let mut pending = Runs::span(0, (total - 1) as ShardIndex);
+        pending.subtract(&Runs::ascending(self.of(job).filter(|row| row.has_succeeded).map(|row| row.task)));
+        pending
+    }
+
+    /// Applies the changes of the last batch, and checks that every job's counts agree with its rows.
+    pub fn record(&mut self, world: &World) {
+        for change in world.retired_changes() {
+            match change {
+                RetiredChange::AddRows(rows) => rows.iter().for_each(|row| self.add(row)),
+                RetiredChange::ReuseRows { job, from } => {
+                    let rows = self.of(*from).filter(|row| row.has_succeeded).map(|row| (row.task, row.clone()));
+                    self.tables.insert(*job, rows.collect());
+                }
+                RetiredChange::RemoveJob(job) => drop(self.tables.remove(job)),
+                RetiredChange::Add(_) => {}
+            }
+        }
+        for (id, job) in world.jobs.iter().filter(|(_, job)| job.tasks.is_some() && job.shard_count > 0) {
+            let count = |has_succeeded| self.of(id).filter(|row| row.has_succeeded == has_succeeded).count() as u64;
+            let (succeeded, failed) = (count(true), count(false));
+            assert_eq!((job.succeeded_task_count, job.failed_task_count), (succeeded, failed), "rows of {id}");
+            assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
+            assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
+            assert!(job.ended.is_some() || failed == 0 || !job.is_complete(), "{id} should have failed");
+        }
+    }
+
+    fn add(&mut self, row: &TaskRow) {
+        assert_eq!(row.sequence, self.last_sequence + 1, "rows should be numbered in order");
+        self.last_sequence = row.sequence;
+        let earlier = self.tables.entry(row.job).or_default().insert(row.task, row.clone());
+        assert_eq!(earlier, None, "a task should get only one row");
+    }
+}
