@@ -5,6 +5,7 @@ use super::*;
 use forge_event::{ClusterRecovered, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, Timestamp};
 use forge_projections::jobs::{Job, JobState};
 use forge_projections::{RULES_VERSION, RecordedBatch};
+use redb::{ReadableDatabase, ReadableTableMetadata};
 
 /// Returns a job that cost `id` micro-credits. Every third one failed, and later ones ended earlier.
 fn job(id: u64, project: u64) -> RetiredChange {
@@ -35,6 +36,104 @@ fn dump(jobs: &RetiredJobs) -> Vec<u8> {
     let mut bytes = Vec::new();
     jobs.export(Head::default(), &mut bytes).expect("export");
     bytes
+}
+
+/// Queues a batch in which these tasks of a job finish in this order, each with whether it succeeded.
+fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bool)>) {
+    let event = jobs.event_count() + 1;
+    let rows = (event << 16..).zip(tasks).map(|(sequence, (task, has_succeeded))| TaskRow {
+        job: JobId(job),
+        task,
+        sequence,
+        recorded: EventIndex(event),
+        at: Timestamp(event),
+        agent: forge_event::AgentId(1),
+        attempt: 1,
+        has_succeeded,
+        outcome: RowOutcome::Result([7].into()),
+    });
+    queue(jobs, [RetiredChange::AddRows(rows.collect())]);
+}
+
+/// Returns the rows that `query` finds, each as its task and the job that ran it.
+fn rows(jobs: &RetiredJobs, query: impl FnOnce(&Reader) -> io::Result<Rows>) -> Vec<(u32, u64)> {
+    jobs.scan(|reader| query(reader)?.map(|row| row.map(|row| (row.task, row.job.0))).collect()).expect("read")
+}
+
+fn table(jobs: &RetiredJobs, job: u64) -> Vec<(u32, u64)> {
+    rows(jobs, |reader| reader.rows(JobId(job), 0..u64::MAX, false))
+}
+
+fn stored_row_count(jobs: &RetiredJobs) -> u64 {
+    let transaction = jobs.database().expect("open").begin_read().expect("begin");
+    let count = transaction.open_table(tables::ROWS).expect("open").len().expect("count");
+    assert_eq!(transaction.open_table(tables::BY_SEQUENCE).expect("open").len().expect("count"), count);
+    count
+}
+
+/// Returns a projection in which job 2 retries job 1, and job 3 retries job 2.
+fn two_retries() -> RetiredJobs {
+    let jobs = RetiredJobs::default();
+    finish(&jobs, 1, [(3, true), (1, false), (0, true), (2, false)]);
+    queue(&jobs, [RetiredChange::ReuseRows { job: JobId(2), from: JobId(1) }]);
+    finish(&jobs, 2, [(4, false), (2, true)]);
+    queue(&jobs, [RetiredChange::ReuseRows { job: JobId(3), from: JobId(2) }]);
+    finish(&jobs, 3, [(4, true), (1, false)]);
+    jobs
+}
+
+#[test]
+fn retry_has_its_own_rows_and_those_that_succeeded_earlier() {
+    let jobs = two_retries();
+    assert_eq!(table(&jobs, 1), [(0, 1), (1, 1), (2, 1), (3, 1)]);
+    assert_eq!(table(&jobs, 2), [(0, 1), (2, 2), (3, 1), (4, 2)]);
+    assert_eq!(table(&jobs, 3), [(0, 1), (1, 3), (2, 2), (3, 1), (4, 3)]);
+    assert_eq!(rows(&jobs, |reader| reader.rows(JobId(3), 1..4, true)), [(3, 1), (2, 2), (1, 3)]);
+    assert_eq!(jobs.scan(|reader| reader.row(JobId(2), 1)).expect("read"), None);
+
+    let completed = |sequences, descending| rows(&jobs, |r| r.rows_by_completion(JobId(3), sequences, descending));
+    assert_eq!(completed(0..u64::MAX, false), [(3, 1), (0, 1), (2, 2), (4, 3), (1, 3)]);
+    let cursor = jobs.scan(|reader| reader.row(JobId(3), 2)).expect("read").expect("a row").sequence;
+    assert_eq!(completed(cursor + 1..u64::MAX, false), [(4, 3), (1, 3)]);
+    assert_eq!(completed(0..cursor, true), [(0, 1), (3, 1)]);
+}
+
+#[test]
+fn rows_are_purged_gradually_once_no_job_has_them() {
+    let jobs = two_retries();
+    let purge = |count_max| tables::purge(&jobs.database().expect("open"), count_max).expect("purge");
+    let before = table(&jobs, 3);
+    queue(&jobs, [RetiredChange::RemoveJob(JobId(1)), RetiredChange::RemoveJob(JobId(2))]);
+    assert_eq!((table(&jobs, 1), table(&jobs, 2), purge(100)), (vec![], vec![], false));
+    assert_eq!(table(&jobs, 3), before);
+
+    queue(&jobs, [RetiredChange::RemoveJob(JobId(3))]);
+    assert_eq!((table(&jobs, 3), stored_row_count(&jobs)), (vec![], 8));
+    assert_eq!((purge(3), stored_row_count(&jobs)), (true, 5));
+    assert_eq!((purge(100), stored_row_count(&jobs), purge(100)), (true, 0, false));
+}
+
+#[test]
+fn dump_has_the_rows_that_some_job_still_has() {
+    let (source, target) = (two_retries(), RetiredJobs::default());
+    finish(&source, 9, [(0, true)]);
+    queue(&source, [RetiredChange::RemoveJob(JobId(1)), RetiredChange::RemoveJob(JobId(9))]);
+    finish(&target, 8, [(0, true)]);
+    target.import(&mut dump(&source).as_slice()).expect("import");
+    for job in [1, 2, 3, 8, 9] {
+        let completed = |jobs| rows(jobs, |reader| reader.rows_by_completion(JobId(job), 0..u64::MAX, false));
+        assert_eq!((table(&target, job), completed(&target)), (table(&source, job), completed(&source)), "job {job}");
+    }
+    assert_eq!((stored_row_count(&source), stored_row_count(&target)), (9, 8));
+}
+
+#[test]
+fn rewinding_removes_the_later_rows_and_jobs() {
+    let jobs = two_retries();
+    let mut position = Position::default();
+    position.head.events = 2;
+    jobs.rewind(position).expect("rewind");
+    assert_eq!((table(&jobs, 1).len(), table(&jobs, 2), table(&jobs, 3)), (4, vec![(0, 1), (3, 1)], vec![]));
 }
 
 #[test]

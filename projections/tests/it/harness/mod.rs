@@ -398,6 +398,8 @@ pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
         let mut parts = text.split(" jobs: Some((");
         let head = parts.next().unwrap_or_default().to_owned();
         let text = parts.fold(head, |text, part| text + part.trim_start_matches(|c| c != ')'));
+        // A retry records which job it reuses, and the rules never look that up once it has been submitted.
+        let text = text.replace(&format!("Reuse {{ job: {id},"), "");
         text.replace(&high_water_mark, "").split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == id)
     };
     parts.into_iter().filter(|(_, part)| mentions(format!("{part:?}"))).map(|(name, _)| name).collect()
