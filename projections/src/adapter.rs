@@ -288,6 +288,11 @@ pub trait Adapter: Sync + Send + Debug {
         Resources::one_core(0)
     }
 
+    /// Returns the memory requirement of a job whose client states none, or 0 if [`Adapter::shard_resources`] suffices.
+    fn default_memory_bytes(&self, _spec: &[u8]) -> u64 {
+        0
+    }
+
     /// Describes a job for users, given its spec and the plans of its stages so far.
     fn metadata(&self, _spec: &[u8], _plans: &[&[u8]]) -> Metadata {
         Metadata::new()

@@ -79,7 +79,8 @@ request! {
         cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
         /// GPUs per shard, as `MODEL` or `MODEL:COUNT:MEMORY` with the memory per GPU. The model `any` matches all.
         gpu: Option<String> = optional(gpus()),
-        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.
+        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher. For a command,
+        /// this is also each task's limit, and defaults to 1 GiB.
         mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Scratch space to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.
         scratch_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
@@ -183,6 +184,9 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
 
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
     requirements.software.extend(adapter.policy(&checked.spec).software.iter().map(|name| String::from(*name)));
+    if requirements.mem_bytes_min == 0 {
+        requirements.mem_bytes_min = adapter.default_memory_bytes(&checked.spec);
+    }
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();
         names.dedup();

@@ -1,10 +1,30 @@
 //! The tasks of a command job.
 
-use forge_event::named;
+use crate::job::TaskProgress;
+use crate::readable::{binary_bytes, span};
+use crate::text;
+use forge_adapters::command::{Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, TaskResult, Tasks};
+use forge_event::{ShardAbandoned, named};
+use forge_projections::{RowOutcome, TaskRow};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 use utoipa::ToSchema;
+
+/// Maximum length of a failure's `detail`, which may quote a path.
+const DETAIL_BYTES_MAX: usize = 2 * PATH_BYTES_MAX;
+/// The signals that have the same number on every Unix.
+const SIGNALS: [(u8, &str); 10] = [
+    (1, "SIGHUP"),
+    (2, "SIGINT"),
+    (3, "SIGQUIT"),
+    (4, "SIGILL"),
+    (6, "SIGABRT"),
+    (8, "SIGFPE"),
+    (9, "SIGKILL"),
+    (11, "SIGSEGV"),
+    (13, "SIGPIPE"),
+    (15, "SIGTERM"),
+];
 
 named! {
     /// The state of a task.
@@ -41,7 +61,7 @@ named! {
         TooManyOutputs = "too_many_outputs",
         /// Its agents crashed or stopped responding.
         Lost = "lost",
-        /// No agent could start the program.
+        /// No agent could start the program, or deliver its result.
         NotStarted = "not_started",
     }
 }
@@ -94,16 +114,95 @@ pub struct Task {
     pub stderr_bytes: Option<u64>,
 }
 
-/// The number of a job's tasks in each state.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct TaskCounts {
-    /// 0 until the job has been planned.
-    pub total: u64,
-    pub queued: u64,
-    pub running: u64,
-    pub succeeded: u64,
-    pub failed: u64,
-    pub cancelled: u64,
+impl Task {
+    /// Builds a task from its [`Tasks::values`] and, if it has finished, its row. The caller sets `state`, `agent` and
+    /// `attempt`, which depend on the scheduler until then.
+    pub fn of(tasks: &Tasks, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
+        let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
+        if let Some(TaskFailure { cause, signal, detail, .. }) = row.and_then(TaskFailure::of) {
+            (task.cause, task.signal, task.detail) = (Some(cause), signal, Some(detail));
+        }
+        if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
+            && let Some(result) = TaskResult::decode(bytes)
+        {
+            let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
+            let saved_paths = tasks.saved_paths(number, &values, &result.outputs);
+            task.exit_code = if let Outcome::Exited(code) = result.outcome { Some(code) } else { None };
+            task.fields = result.parsed_fields();
+            (task.duration_ms, task.cpu_ms) = (Some(result.duration_ms), Some(result.cpu_ms));
+            task.peak_memory_bytes = Some(result.peak_memory_bytes);
+            task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
+            (task.stdout_bytes, task.stderr_bytes) = (written(result.stdout), written(result.stderr));
+            task.outputs.extend(result.outputs.into_iter().zip(saved_paths).map(|(output, saved_path)| TaskOutput {
+                path: output.path,
+                saved_path,
+                bytes: output.contents.bytes,
+                executable: output.executable,
+            }));
+        }
+        let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
+        Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
+    }
+}
+
+/// Why a task failed, as in the fields of [`Task`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TaskFailure {
+    pub cause: Cause,
+    pub exit_code: Option<u8>,
+    pub signal: Option<u8>,
+    /// One line without control characters.
+    pub detail: String,
+}
+
+impl TaskFailure {
+    /// Returns `None` if the task has succeeded.
+    pub fn of(row: &TaskRow) -> Option<TaskFailure> {
+        let failure = |cause, detail: &str| {
+            let detail = text::clean(detail, DETAIL_BYTES_MAX).replace(['\n', '\t'], " ");
+            TaskFailure { cause, exit_code: None, signal: None, detail }
+        };
+        let result = match &row.outcome {
+            _ if row.has_succeeded => return None,
+            RowOutcome::Abandoned { code, detail } if code == ShardAbandoned::LOST => {
+                return Some(failure(Cause::Lost, detail));
+            }
+            RowOutcome::Abandoned { detail, .. } => return Some(failure(Cause::NotStarted, detail)),
+            RowOutcome::Result(bytes) => TaskResult::decode(bytes)?,
+        };
+        Some(match result.outcome {
+            Outcome::Exited(code) => {
+                TaskFailure { exit_code: Some(code), ..failure(Cause::Exit, &format!("exited with code {code}")) }
+            }
+            Outcome::Signalled(signal) => {
+                let name = SIGNALS.iter().find(|(known, _)| *known == signal).map(|(_, name)| format!(" ({name})"));
+                let detail = format!("killed by signal {signal}{}", name.unwrap_or_default());
+                TaskFailure { signal: Some(signal), ..failure(Cause::Signal, &detail) }
+            }
+            Outcome::Timeout => {
+                failure(Cause::Timeout, &format!("stopped at its time limit, after {}", span(result.duration_ms)))
+            }
+            Outcome::OutOfMemory => {
+                let [limit, peak] = [result.memory_limit_bytes, result.peak_memory_bytes].map(binary_bytes);
+                failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}, with a peak of {peak}"))
+            }
+            Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of scratch space"),
+            Outcome::MissingOutput(pattern) => {
+                failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`"))
+            }
+            Outcome::UnsafeOutput(path) => failure(
+                Cause::UnsafeOutput,
+                &format!("the output `{path}` is a link or a special file, or has an unsafe name"),
+            ),
+            Outcome::TooManyOutputs => {
+                let detail = format!(
+                    "produced more than {OUTPUTS_MAX} output files or {} KiB of paths, so none was kept; write them into an archive",
+                    OUTPUT_PATHS_BYTES_MAX >> 10
+                );
+                failure(Cause::TooManyOutputs, &detail)
+            }
+        })
+    }
 }
 
 /// The tasks that failed with the same cause, exit code and signal.
@@ -156,7 +255,7 @@ impl TaskColumn {
 /// An overview of the tasks of a command job.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskSummary {
-    pub counts: TaskCounts,
+    pub counts: TaskProgress,
     /// The largest group first.
     pub failures: Vec<FailureGroup>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.

@@ -39,7 +39,7 @@ pub enum RequestKind {
     Short,
     /// A long poll or a log export.
     LongPoll,
-    /// A blob upload or download, or part of a backup.
+    /// The upload or download of a blob, a task's file or part of a backup.
     Transfer,
 }
 
@@ -49,7 +49,12 @@ impl RequestKind {
         let mut parameters = uri.query().unwrap_or_default().split('&');
         // The dashboard uploads to `/files`.
         let is_backup = uri.path().starts_with("/v1/backup");
-        if is_backup || matches!(uri.path(), "/v1/blobs" | "/files") || uri.path().starts_with("/v1/blobs/blake3:") {
+        let is_task_file = uri.path().starts_with("/v1/jobs/") && uri.path().split('/').nth(6) == Some("files");
+        if is_backup
+            || is_task_file
+            || matches!(uri.path(), "/v1/blobs" | "/files")
+            || uri.path().starts_with("/v1/blobs/blake3:")
+        {
             RequestKind::Transfer
         } else if preferences.any(|p| p.contains("wait"))
             || parameters.any(|p| p.starts_with("wait="))

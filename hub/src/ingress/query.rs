@@ -48,7 +48,9 @@ impl Operations {
     /// Returns the operation that a request targets, or `None` if it is undocumented.
     pub fn find(&self, parts: &Parts) -> Option<&Operation> {
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
-        self.0.get(parts.extensions.get::<MatchedPath>()?.as_str())?.get(method)
+        let route = parts.extensions.get::<MatchedPath>()?.as_str();
+        // The document writes a wildcard like any other parameter.
+        self.0.get(route).or_else(|| self.0.get(&route.replace("{*", "{")))?.get(method)
     }
 }
 

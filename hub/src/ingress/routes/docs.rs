@@ -35,6 +35,9 @@ pub fn description(derived: &OpenApi) -> Value {
     schemas::add_results(&mut description["components"]["schemas"]);
     description["paths"]["/v1/jobs/{id}/result"]["get"]["responses"]["200"]["content"]["application/json"]["schema"] =
         json!({"$ref": "#/components/schemas/ResultDocument"});
+    // OpenAPI has no syntax for a parameter that takes the rest of the path.
+    let paths = description["paths"].as_object_mut().map(std::mem::take).unwrap_or_default();
+    description["paths"] = paths.into_iter().map(|(path, item)| (path.replace("{*", "{"), item)).collect();
     let schemas = description["components"]["schemas"].take();
     for (path, item) in description["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
@@ -61,7 +64,8 @@ fn common_parameters(method: &str, path: &str) -> Vec<Value> {
     // These writes bypass the idempotency table: they are idempotent anyway or record nothing.
     let ignores_key = path.starts_with("/v1/blobs") || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
     let mut parameters = Vec::new();
-    if is_read && path.starts_with("/v1/") && !path.starts_with("/v1/backup") && !WITHOUT_AT.contains(&path) {
+    let has_no_past = ["/v1/backup", "/v1/jobs/{id}/tasks"].iter().any(|prefix| path.starts_with(prefix));
+    if is_read && path.starts_with("/v1/") && !has_no_past && !WITHOUT_AT.contains(&path) {
         let description = "Read the state as of a log index, date or RFC 3339 timestamp";
         parameters.push(json!({"name": "at", "in": "query", "description": description, "schema": {"type": "string"}}));
     }

@@ -38,6 +38,7 @@ mod schemas;
 mod shards;
 mod statements;
 mod stream;
+mod tasks;
 mod values;
 mod verification;
 
@@ -81,6 +82,10 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(convergence::show))
         .routes(routes!(events::of_job))
         .routes(routes!(events::all))
+        .routes(routes!(tasks::list))
+        .routes(routes!(tasks::summary))
+        .routes(routes!(tasks::show))
+        .routes(routes!(tasks::download))
         .routes(routes!(shards::list))
         .routes(routes!(shards::show))
         .routes(routes!(shards::log))

@@ -63,11 +63,15 @@ pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<Fi
 /// # Errors
 /// 422 with every error, each pointing at the field that refers to the blob.
 pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Result<(), ApiError> {
-    if submission.fact.inputs.is_empty() {
+    let JobSubmitted { kind, adapter_version, spec, inputs, .. } = &submission.fact;
+    let adapter = request.hub().adapters().adapter(kind, *adapter_version);
+    if !inputs.is_empty() {
+        request.barrier().await?;
+        request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
+    } else if adapter.is_none_or(|adapter| adapter.policy(spec).tasks.is_none()) {
+        // The parameters of tasks are checked here even if they are all in the spec, because that can take a while.
         return Ok(());
     }
-    request.barrier().await?;
-    request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
     with_adapter(request, submission, |adapter, fact, blobs| adapter.check_inputs(&fact.spec, blobs)).await
 }
 

@@ -154,7 +154,7 @@ pub fn describe() -> Kind {
             with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
             with_default(
                 "log_limit",
-                Type::Integer(0..=LOG_BYTES_MAX),
+                Type::Integer(1..=LOG_BYTES_MAX),
                 LOG_BYTES_DEFAULT,
                 "How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.",
             )

@@ -42,9 +42,10 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
+    SpecFault, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
 use result::Counter;
 use serde_json::Value;
@@ -94,6 +95,30 @@ impl Adapter for Command {
 
     fn plan(&self, past: &JobProgress<'_>, _hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         plan::plan(past.spec, Vec::new(), blobs)
+    }
+
+    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
+        MEMORY_BYTES_DEFAULT.min(parse_checked::<Spec>(spec).max_memory.unwrap_or(u64::MAX))
+    }
+
+    fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
+        let Spec { time_limit, retries, max_failures, max_memory, network, deterministic, .. } = parse_checked(spec);
+        let tasks = TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network };
+        ExecutionPolicy::of_tasks(tasks, deterministic)
+    }
+
+    fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
+        let result = TaskResult::decode(result);
+        let verdict = match result.as_ref().map(|result| &result.outcome) {
+            Some(Outcome::Exited(0)) => TaskVerdict::Succeeded,
+            Some(Outcome::OutOfMemory) => TaskVerdict::OutOfMemory,
+            _ => TaskVerdict::Failed,
+        };
+        TaskOutcome { verdict, duration: DurationMs(result.map_or(0, |result| result.duration_ms)) }
+    }
+
+    fn is_permanent(&self, code: &str) -> bool {
+        matches!(code, "arguments-too-long" | "unsafe-path")
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {

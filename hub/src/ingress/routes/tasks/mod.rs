@@ -1,0 +1,125 @@
+//! The tasks of a command job, and their output files.
+
+mod order;
+mod overview;
+mod table;
+
+use super::blob_request::blob_error;
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use forge_adapters::command::{Output, Slice};
+use forge_api::page::{Page, PageParams};
+use forge_api::task::{Cause, Task, TaskState, TaskSummary};
+use forge_api::{Code, Problem, file};
+use forge_event::ShardIndex;
+use order::{Filter, Listing, Order};
+use table::TaskTable;
+
+/// Lists the tasks of a command job with their results. It has none until it has been planned.
+///
+/// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks are
+/// listed, and there is a token for as long as more can follow. Any other `sort` than that or `task` reads all tasks for
+/// each page, and is rejected for a job with more than 1,000,000. Tasks without a value come last.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "jobs",
+    params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
+        ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
+        ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `state`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
+        PageParams),
+    responses((status = 200, body = Page<Task>)), security(("key" = ["jobs:read"])))]
+pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["state", "cause", "sort"], false)?;
+    let states = request.parameter_list_of("state", &TaskState::ALL.map(TaskState::name))?;
+    let causes = request.parameter_list_of("cause", &Cause::ALL.map(Cause::name))?;
+    let filter = Filter {
+        states: states.map(|names| TaskState::ALL.into_iter().filter(|state| names.contains(&state.name())).collect()),
+        causes: causes.map(|names| Cause::ALL.into_iter().filter(|cause| names.contains(&cause.name())).collect()),
+    };
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let listing = Listing { order: Order::parse(request.parameter("sort"), &table)?, filter, paging };
+    let page = table.query(&request, move |rows| listing.page(rows)).await?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), view.index())))
+}
+
+/// Counts the tasks of a command job, groups their failures by cause, and lists their columns.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "jobs",
+    params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["jobs:read"])))]
+pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let summary = table.query(&request, overview::summarize).await?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &summary), view.index())))
+}
+
+/// Returns one task of a command job.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
+    responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let number = task_number(&table, &n)?;
+    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?)).await?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
+}
+
+fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
+    let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < table.count());
+    number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", table.id)))
+}
+
+/// Downloads an output file of a task, or a byte range of it.
+///
+/// Whatever the program wrote, it is sent as an attachment of type `application/octet-stream`, so that a browser never
+/// runs it.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
+        ("Range" = Option<String>, Header)),
+    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 304, description = "Not modified"),
+        (status = 416, description = "The range is outside the file")),
+    security(("key" = ["jobs:read"])))]
+pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let result = table.query(&request, move |rows| Ok(rows.entry(number)?.result())).await?;
+    let output = result.into_iter().flat_map(|result| result.outputs).find(|output| output.path == path);
+    let missing = || Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}"));
+    let Output { contents: Slice { digest, offset, bytes }, .. } = output.ok_or_else(missing)?;
+    let etag = format!("\"{digest}-{offset}-{bytes}\"");
+    if response::etag_matches(&request.headers, &etag) {
+        return Ok(response::conditional(&request.headers, &etag, response::not_modified));
+    }
+    let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
+        Some(None) => return Ok(response::range_not_satisfiable(bytes)),
+        range => range.flatten(),
+    };
+    let (first, length) = range.map_or((0, bytes), |(first, last)| (first, last - first + 1));
+    let body = if length == 0 || request.method == Method::HEAD {
+        Body::empty()
+    } else {
+        let size = view.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
+        let size = size.filter(|size| offset + bytes <= *size);
+        let size =
+            size.ok_or_else(|| Problem::new(Code::NotFound, format!("the files of job {id} have been deleted")))?;
+        // Only a whole blob is verified as it is sent.
+        let part = (length < size).then_some((offset + first, offset + first + length - 1));
+        Body::from_stream(request.rest.blobs.read(digest, part, size).await.map_err(blob_error)?)
+    };
+    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = response::with_type(status, file::OCTET_STREAM, body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_LENGTH, length.into());
+    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
+    response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(Some(&path)));
+    response::set_header(headers, header::ETAG, &etag);
+    if let Some((first, last)) = range {
+        response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
+    }
+    Ok(view.mark(response::with_log_index(response, view.index())))
+}

@@ -1,0 +1,256 @@
+//! Filters, sorts and pages a job's tasks.
+//!
+//! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in memory.
+
+use super::table::{Entry, Rows, SCAN_TASKS_MAX, TaskTable};
+use crate::ingress::pagination::PageRequest;
+use forge_adapters::command::{Log, Outcome, number};
+use forge_api::page::Page;
+use forge_api::task::{Cause, SORT_COLUMNS, Task, TaskFailure, TaskState};
+use forge_api::{Problem, fields};
+use forge_event::ShardIndex;
+use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// A page ends early once its tasks' results and parameters add up to this size.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Text is compared by this many bytes.
+const KEY_BYTES_MAX: usize = 256;
+
+pub enum Order {
+    Task,
+    Finished,
+    By(Column),
+}
+
+pub enum Column {
+    /// One of the [`SORT_COLUMNS`].
+    Common(&'static str),
+    /// An index into the job's parameters.
+    Parameter(usize),
+    Field(String),
+}
+
+impl Order {
+    /// Parses the `sort` parameter. The name of a parameter is enough unless it is one of the [`SORT_COLUMNS`].
+    pub fn parse(sort: Option<&str>, table: &TaskTable) -> Result<Order, Problem> {
+        let sort = match sort {
+            None | Some("task") => return Ok(Order::Task),
+            Some("finished") => return Ok(Order::Finished),
+            // The parameters are not known yet, and there is nothing to sort.
+            Some(_) if table.count() == 0 => return Ok(Order::Task),
+            Some(sort) => sort,
+        };
+        if table.count() > SCAN_TASKS_MAX {
+            let detail = format!("the job has {} tasks, but at most {SCAN_TASKS_MAX} can be sorted", table.count());
+            return Err(Problem::bad_parameter("sort", detail).with_fix("sort by `task` or `finished`"));
+        }
+        let name = sort.strip_prefix("params.").unwrap_or(sort);
+        let column = SORT_COLUMNS.into_iter().find(|common| *common == sort).map(Column::Common);
+        let column =
+            column.or_else(|| table.parameters().iter().position(|known| known.name == name).map(Column::Parameter));
+        let column = column.or_else(|| sort.strip_prefix("fields.").map(|field| Column::Field(field.into())));
+        column.map(Order::By).ok_or_else(|| {
+            let parameters: Vec<String> =
+                table.parameters().iter().map(|known| format!("params.{}", known.name)).collect();
+            let known: Vec<&str> =
+                SORT_COLUMNS.into_iter().chain(parameters.iter().map(String::as_str)).chain(["fields.NAME"]).collect();
+            Problem::bad_parameter("sort", format!("unknown column `{sort:.80}`"))
+                .with_fix(fields::suggestion(sort, &known))
+        })
+    }
+}
+
+/// A value in a column. Numbers come before text.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Key {
+    /// The bits of a float, rearranged to have the same order.
+    Number(u64),
+    Text(String),
+}
+
+impl Key {
+    fn number(number: f64) -> Key {
+        let bits = number.to_bits();
+        Key::Number(if number.is_sign_negative() { !bits } else { bits | (1 << 63) })
+    }
+
+    fn text(text: &str) -> Key {
+        Key::Text(text[..text.floor_char_boundary(KEY_BYTES_MAX)].into())
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Ascending(Key),
+    Descending(Reverse<Key>),
+    Missing,
+}
+
+impl Column {
+    fn key(&self, rows: Rows<'_>, entry: &Entry) -> Result<Option<Key>, Problem> {
+        Ok(match self {
+            Column::Parameter(at) => {
+                let value = rows.values(entry.task)?.swap_remove(*at);
+                number(&value).map(Key::number).or_else(|| (!value.is_empty()).then(|| Key::text(&value)))
+            }
+            Column::Field(name) => entry.result().and_then(|result| match result.parsed_fields().get(name)? {
+                Value::Null => None,
+                Value::Number(number) => number.as_f64().map(Key::number),
+                Value::String(text) => Some(Key::text(text)),
+                other => Some(Key::text(&other.to_string())),
+            }),
+            Column::Common("state") => Some(Key::Number(rows.state(entry) as u64)),
+            Column::Common("cause") => cause(entry).map(|cause| Key::text(cause.name())),
+            Column::Common("agent") => rows.attempt(entry).map(|(agent, _)| Key::Number(agent.0)),
+            Column::Common("attempt") => rows.attempt(entry).map(|(_, attempt)| Key::Number(attempt.into())),
+            Column::Common(name) => entry.result().and_then(|result| {
+                let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
+                Some(Key::Number(match (*name, result.outcome) {
+                    ("exit_code", Outcome::Exited(code)) => code.into(),
+                    ("duration_ms", _) => result.duration_ms,
+                    ("cpu_ms", _) => result.cpu_ms,
+                    ("peak_memory_bytes", _) => result.peak_memory_bytes,
+                    ("stdout_bytes", _) => written(result.stdout),
+                    ("stderr_bytes", _) => written(result.stderr),
+                    _ => return None,
+                }))
+            }),
+        })
+    }
+}
+
+fn cause(entry: &Entry) -> Option<Cause> {
+    entry.row.as_ref().and_then(TaskFailure::of).map(|failure| failure.cause)
+}
+
+/// `None` allows any value.
+pub struct Filter {
+    pub states: Option<Vec<TaskState>>,
+    pub causes: Option<Vec<Cause>>,
+}
+
+impl Filter {
+    fn admits(&self, rows: Rows<'_>, entry: &Entry) -> bool {
+        self.states.as_ref().is_none_or(|states| states.contains(&rows.state(entry)))
+            && self.causes.as_ref().is_none_or(|causes| cause(entry).is_some_and(|cause| causes.contains(&cause)))
+    }
+}
+
+/// A request for one page.
+pub struct Listing {
+    pub order: Order,
+    pub filter: Filter,
+    pub paging: PageRequest,
+}
+
+/// The tasks of a page.
+#[derive(Default)]
+struct Filled {
+    tasks: Vec<Task>,
+    /// The key of the last entry that was listed or filtered out.
+    last: Option<u64>,
+    has_more: bool,
+}
+
+impl Listing {
+    pub fn page(&self, rows: Rows<'_>) -> Result<Page<Task>, Problem> {
+        let PageRequest { after, descending, .. } = self.paging;
+        let filled = match &self.order {
+            Order::Task => {
+                let count = rows.table.count();
+                let tasks = match after {
+                    None => 0..count,
+                    Some(task) if descending => 0..task.min(count),
+                    Some(task) => task.saturating_add(1).min(count)..count,
+                };
+                self.fill(rows, rows.entries(tasks, descending)?, |entry| entry.task.into())?
+            }
+            Order::Finished => {
+                let sequences = match after {
+                    None => 0..u64::MAX,
+                    Some(sequence) if descending => 0..sequence,
+                    Some(sequence) => sequence.saturating_add(1)..u64::MAX,
+                };
+                let entries = rows.by_completion(sequences, descending)?.map(|row| row.map(Entry::from));
+                let filled = self.fill(rows, entries, |entry| entry.row.as_ref().map_or(0, |row| row.sequence))?;
+                let can_grow = !descending && !rows.table.is_final;
+                // Sequence numbers start at 1.
+                Filled { last: filled.last.or(after).or(Some(0)), has_more: filled.has_more || can_grow, ..filled }
+            }
+            Order::By(column) => {
+                let entries = self.first_by(column, rows)?.into_iter().map(|task| rows.entry(task));
+                self.fill(rows, entries, |entry| entry.task.into())?
+            }
+        };
+        let next_page_token = filled.last.filter(|_| filled.has_more).map(|key| self.paging.token(key));
+        Ok(Page { data: filled.tasks, next_page_token, as_of_index: rows.table.index.0 })
+    }
+
+    /// Takes the entries that pass the filter until the page is full or the scan has reached its limit.
+    fn fill(
+        &self,
+        rows: Rows<'_>,
+        entries: impl Iterator<Item = Result<Entry, Problem>>,
+        key: impl Fn(&Entry) -> u64,
+    ) -> Result<Filled, Problem> {
+        let (mut filled, mut bytes) = (Filled::default(), 0);
+        for (scanned, entry) in (0..).zip(entries) {
+            let entry = entry?;
+            let is_admitted = self.filter.admits(rows, &entry);
+            let is_full = filled.tasks.len() == self.paging.limit || bytes >= PAGE_BYTES_MAX;
+            if (is_admitted && is_full) || scanned == SCAN_TASKS_MAX {
+                return Ok(Filled { has_more: true, ..filled });
+            }
+            if is_admitted {
+                let task = rows.task(&entry)?;
+                let parameters =
+                    task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
+                bytes += entry.result_bytes().len() + parameters.sum::<usize>();
+                filled.tasks.push(task);
+            }
+            filled.last = Some(key(&entry));
+        }
+        Ok(filled)
+    }
+
+    /// Returns the tasks of a sorted page, and one more if there is one. Ties are in the order of tasks.
+    fn first_by(&self, column: &Column, rows: Rows<'_>) -> Result<Vec<ShardIndex>, Problem> {
+        let position = |entry: &Entry| -> Result<(Rank, ShardIndex), Problem> {
+            let rank = match column.key(rows, entry)? {
+                None => Rank::Missing,
+                Some(key) if self.paging.descending => Rank::Descending(Reverse(key)),
+                Some(key) => Rank::Ascending(key),
+            };
+            Ok((rank, entry.task))
+        };
+        let count = rows.table.count();
+        let after = self.paging.after.filter(|task| *task < count);
+        let after = after.map(|task| position(&rows.entry(task as ShardIndex)?)).transpose()?;
+        let mut first = BinaryHeap::new();
+        for entry in rows.entries(0..count, false)? {
+            let entry = entry?;
+            if self.filter.admits(rows, &entry) {
+                first.extend(
+                    Some(position(&entry)?).filter(|position| after.as_ref().is_none_or(|after| position > after)),
+                );
+            }
+            if first.len() > self.paging.limit + 1 {
+                first.pop();
+            }
+        }
+        Ok(first.into_sorted_vec().into_iter().map(|(_, task)| task).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_keep_their_order_and_precede_text() {
+        let numbers = [f64::MIN, -2.5, -1e-300, 0.0, 9.0, 10.0, f64::MAX].map(Key::number);
+        assert!(numbers.is_sorted_by(|a, b| a < b) && numbers[6] < Key::text(""), "{numbers:?}");
+    }
+}
