@@ -99,7 +99,7 @@ codes! {
         "The object was created after the point in time requested with `?at=`."
         "job j1842 not found as of event 1200; it was created later";
     PointInTimeUnsupported "point-in-time-unsupported" 400 no "Point-in-time read not supported"
-        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, blob contents or exports."
+        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, tasks, blob contents or exports."
         "this operation does not accept `at`";
     MethodNotAllowed "method-not-allowed" 405 no "Method not allowed"
         "The `Allow` header lists the methods that the resource supports."

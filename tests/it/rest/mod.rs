@@ -26,5 +26,6 @@ mod response_fields;
 mod retirement;
 mod store;
 mod streams;
+mod tasks;
 mod trust_level;
 mod work_memory;

@@ -5,6 +5,7 @@
 mod blas;
 mod cat_model;
 mod climate_pca;
+mod command;
 mod ffmpeg;
 mod files;
 mod monte_carlo;
@@ -52,6 +53,7 @@ impl Cases {
         ffmpeg::add(&mut cases);
         climate_pca::add(&mut cases);
         cat_model::add(&mut cases);
+        command::add(&mut cases);
         cases
     }
 

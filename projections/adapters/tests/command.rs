@@ -1,0 +1,185 @@
+//! A command job from its spec to what each task runs, and the checks on what an agent sends back.
+
+use forge_adapters::command::verify::*;
+use forge_adapters::command::{self, Command, InputFile, Invocation, Log, Outcome, Output, Payload, Program, Slice};
+use forge_adapters::command::{Spec, TaskResult, Tasks};
+use forge_conformance::MemoryBlobs;
+use forge_event::Digest;
+use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskVerdict};
+use serde_json::{Value, json};
+
+struct Job {
+    spec: Vec<u8>,
+    plan: Plan,
+    blobs: MemoryBlobs,
+}
+
+impl Job {
+    fn plan(spec: Value, blobs: MemoryBlobs) -> Job {
+        let spec = Command.check_spec(&spec, None).expect("a valid spec").spec;
+        let plan = Command.plan(&JobProgress::new(&spec), PlanHints::default(), &blobs).expect("valid inputs");
+        Job { spec, plan, blobs }
+    }
+
+    fn run(&self, task: u32) -> (Program, Invocation) {
+        let payload = Payload::decode(&Command.payload(&self.spec, &self.plan.body, task)).expect("a payload");
+        let program = Program::load(&payload.program, &self.blobs).expect("a program");
+        let invocation = program.invocation(payload.task, &self.blobs).expect("an invocation");
+        (program, invocation)
+    }
+
+    /// Returns the bits of the checks without blobs and, if those pass, of the checks with them.
+    fn check(&self, task: u32, result: &TaskResult) -> (u32, u32) {
+        let bytes = result.encode();
+        match Command.check_result(&self.spec, &self.plan.body, task, &bytes) {
+            0 => (0, Command.check_blobs(&self.spec, &self.plan.body, task, &bytes, &self.blobs).expect("blobs")),
+            bits => (bits, 0),
+        }
+    }
+}
+
+fn input(path: &str, shared: bool) -> InputFile {
+    InputFile { path: path.into(), digest: Digest::default(), offset: 0, bytes: 0, executable: false, shared }
+}
+
+fn output(path: &str, contents: Slice) -> Output {
+    Output { path: path.into(), contents, executable: false }
+}
+
+fn paths(files: &[InputFile]) -> Vec<&str> {
+    files.iter().map(|file| file.path.as_str()).collect()
+}
+
+#[test]
+fn tasks_are_the_product_of_the_axes_with_the_last_one_fastest() {
+    let blobs = MemoryBlobs::default();
+    let (models, sites) = (blobs.keep(b"model,depth\nsmall,1\n\"x\ny\",\n"), blobs.keep(b"site\nA\nB\nC\n"));
+    let each = json!([{"table": models}, {"name": "n", "from": -2, "to": 3, "step": 4}, {"table": sites}]);
+    let spec = json!({"argv": ["run", "{model}/{n}/{site}", "{task}"], "each": each, "env": {"DEPTH": "d{depth}"}});
+    let job = Job::plan(spec, blobs);
+    assert_eq!(job.plan.shard_count, 12);
+    let arguments = [0, 1, 3, 11].map(|task| job.run(task).1.argv[1..].join(" "));
+    assert_eq!(arguments, ["small/-2/A 0", "small/-2/B 1", "small/2/A 3", "x\ny/2/C 11"]);
+    let env: Vec<String> = job.run(4).1.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let expected = "DEPTH=d1 FORGE_PARAM_model=small FORGE_PARAM_depth=1 FORGE_PARAM_n=2 FORGE_PARAM_site=B FORGE_TASK=4 FORGE_SEED=";
+    assert!(env.join(" ").starts_with(expected), "{env:?}");
+    let tasks = Tasks::of(&job.spec, &job.plan.body).expect("a command");
+    assert_eq!(tasks.parameters().iter().map(|known| known.is_numeric).collect::<Vec<_>>(), [false, true, true, false]);
+}
+
+#[test]
+fn payload_and_plan_do_not_grow_with_the_job() {
+    let each = json!([{"name": "seed", "from": 1, "to": 10_000_000}]);
+    let job = Job::plan(json!({"argv": ["echo", "{seed}", "x".repeat(50_000)], "each": each}), MemoryBlobs::default());
+    let payload = Command.payload(&job.spec, &job.plan.body, 9_999_999);
+    assert!(payload.len() <= 40 && job.plan.body.len() <= 64, "{} {}", payload.len(), job.plan.body.len());
+    let (_, last) = job.run(9_999_999);
+    assert_eq!(last.argv[1], "10000000");
+    assert!(last.env.contains(&("FORGE_SEED".into(), "10000000".into())), "{:?}", last.env);
+}
+
+#[test]
+fn default_spec_has_the_defaults_of_the_description() {
+    let checked = Command.check_spec(&json!({"argv": ["true"]}), None).expect("a valid spec");
+    let spec: Spec = serde_json::from_slice(&checked.spec).expect("a canonical spec");
+    assert_eq!(spec, Spec { argv: vec!["true".into()], ..Spec::default() });
+    assert_eq!(command::validate(&spec, &[], &[]), Ok(1));
+}
+
+#[test]
+fn task_gets_only_the_unshared_files_that_it_names() {
+    let blobs = MemoryBlobs::default();
+    let files =
+        [input("b/2", false), input("a", false), input("sim.py", true), input("b/1", false), input("b.txt", false)];
+    let inputs = blobs.keep(&serde_json::to_vec(&files).expect("JSON"));
+    let each = json!([{"name": "f", "values": ["a", "b", "sim.py"]}]);
+    let job =
+        Job::plan(json!({"argv": ["wc", "{f}"], "each": each, "inputs": inputs, "file_parameters": ["f"]}), blobs);
+    assert_eq!([0, 1, 2].map(|task| paths(&job.run(task).1.inputs).join(" ")), ["a", "b/1 b/2", ""]);
+    assert_eq!(paths(job.run(0).0.shared_inputs()), ["sim.py"]);
+
+    let with = |path| command::plan(&job.spec, vec![input(path, true)], &job.blobs);
+    assert_eq!(with("b").map_err(|fault| fault.code), Err("path-collision"));
+    let job = Job { plan: with("j7/out").expect("no collision"), ..job };
+    assert_eq!(paths(job.run(0).0.shared_inputs()), ["j7/out", "sim.py"]);
+}
+
+#[test]
+fn client_is_told_the_row_that_lacks_its_file() {
+    let each = vec![command::Axis::Table { table: Digest::default() }];
+    let spec = Spec { argv: vec!["wc".into()], each, file_parameters: vec!["f".into()], ..Spec::default() };
+    let faults = command::validate(&spec, &[b"f\na\nb\n"], &[input("a", false)]).expect_err("a missing file");
+    assert_eq!(faults[0].detail, "row 2: `f` is \"b\", which is not among the inputs");
+}
+
+#[test]
+fn output_keeps_its_path_only_if_no_other_task_has_its_pattern() {
+    let saved = |values: Value, pattern: &str, path: &str| {
+        let each = json!([{"name": "f", "values": values}, {"name": "n", "from": 5, "to": 5}]);
+        let job = Job::plan(json!({"argv": ["true"], "each": each, "outputs": [pattern]}), MemoryBlobs::default());
+        let tasks = Tasks::of(&job.spec, &job.plan.body).expect("a command");
+        let values = tasks.values(0, &job.blobs).expect("inline values");
+        tasks.saved_paths(0, &values, &[output(path, Slice::default())]).concat()
+    };
+    assert_eq!(saved(json!(["x/a.tif"]), "out", "out/1"), "out/1");
+    assert_eq!(saved(json!(["x/a.tif", "x/b.tif"]), "out", "out/1"), "0/out/1");
+    assert_eq!(saved(json!(["x/a.tif", "x/b.tif"]), "{f.stem}.json", "a.json"), "a.json");
+    assert_eq!(saved(json!(["x/a.tif", "y/a.tif"]), "{f.stem}.json", "a.json"), "0/a.json");
+    assert_eq!(saved(json!(["x/a.tif", "y/a.tif"]), "{task}-*", "0-a"), "0-a");
+}
+
+#[test]
+fn hostile_results_are_rejected() {
+    let blobs = MemoryBlobs::default();
+    let pack = Slice { digest: blobs.keep(&[0; 100]), offset: 90, bytes: 10 };
+    let each = json!([{"table": blobs.keep(b"f\na\nb\n")}]);
+    let job =
+        Job::plan(json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit": 10}), blobs);
+    let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7 });
+    let files = |paths: &[&str]| TaskResult {
+        outputs: paths.iter().map(|path| output(path, pack)).collect(),
+        ..TaskResult::default()
+    };
+    let honest =
+        TaskResult { stdout: log(pack, 5), fields: Some(r#"{"a":1}"#.into()), ..files(&["out/x/y", "a.json"]) };
+    assert_eq!(job.check(0, &honest), (0, 0));
+    assert_eq!(Command.result_blobs(&job.spec, &job.plan.body, &honest.encode()), [pack.digest]);
+
+    let many: Vec<String> = (0..501).map(|at| format!("out/{at}")).collect();
+    let many: Vec<&str> = many.iter().map(String::as_str).collect();
+    assert_eq!(job.check(0, &files(&many[..500])), (0, 0));
+    let long: Vec<String> = (0..200).map(|at| format!("out/{at:0200}")).collect();
+    let stderr = |kept, omitted_at| TaskResult { stderr: log(kept, omitted_at), ..honest.clone() };
+    let fields = |text: String| TaskResult { fields: Some(text), ..honest.clone() };
+    for (result, bits) in [
+        (files(&["/a.json"]), (CHECK_PATH, 0)),
+        (files(&["out/../../a.json"]), (CHECK_PATH, 0)),
+        (files(&["out/\u{1b}[2J"]), (CHECK_PATH, 0)),
+        (files(&["out/x", "out/x"]), (CHECK_PATH, 0)),
+        (files(&["out/x/y", "out/x"]), (CHECK_PATH, 0)),
+        (files(&[".bashrc"]), (CHECK_UNDECLARED, 0)),
+        (files(&["b.json"]), (0, CHECK_UNDECLARED)),
+        (files(&many), (CHECK_DECODE, 0)),
+        (files(&long.iter().map(String::as_str).collect::<Vec<_>>()), (CHECK_SIZE, 0)),
+        (stderr(Slice { offset: 91, ..pack }, 0), (0, CHECK_SLICE)),
+        (stderr(Slice { offset: u64::MAX, ..pack }, 0), (CHECK_SLICE, 0)),
+        (stderr(Slice { offset: 0, bytes: 11, ..pack }, 0), (CHECK_SIZE, 0)),
+        (stderr(pack, 11), (CHECK_SIZE, 0)),
+        (fields("[1]".into()), (CHECK_FIELDS, 0)),
+        (fields(json!({"a": "x".repeat(4096)}).to_string()), (CHECK_FIELDS, 0)),
+    ] {
+        assert_eq!(job.check(0, &result), bits, "{:.300}", format!("{result:?}"));
+    }
+    let bytes = honest.encode();
+    for length in 0..bytes.len() {
+        assert_eq!(Command.check_result(&job.spec, &job.plan.body, 0, &bytes[..length]), CHECK_DECODE);
+    }
+}
+
+#[test]
+fn only_exit_code_zero_succeeds() {
+    let outcomes = [Outcome::Exited(0), Outcome::Exited(1), Outcome::MissingOutput("a".into()), Outcome::OutOfMemory];
+    let verdicts =
+        outcomes.map(|outcome| Command.task_outcome(&TaskResult { outcome, ..TaskResult::default() }.encode()).verdict);
+    assert_eq!(verdicts, [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::Failed, TaskVerdict::OutOfMemory]);
+}
