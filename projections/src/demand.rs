@@ -20,6 +20,15 @@ pub enum Sharing {
     Exclusive,
 }
 
+/// What the project and an agent's owner both have to allow before the agent runs a job's tasks.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct ConsentNeeded {
+    pub project: ProjectId,
+    /// The project's name when the job was planned. An owner may list that instead of its ID.
+    pub project_name: String,
+    pub network: bool,
+}
+
 /// A job's requirements, raised to what the shards of one of its stages need.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Demand {
@@ -29,17 +38,21 @@ pub struct Demand {
     pub sharing: Sharing,
     /// The agents that keep failing the job's tasks, in ascending order.
     pub excluded: Vec<AgentId>,
+    /// Set if the shards are tasks.
+    pub consent: Option<ConsentNeeded>,
 }
 
 impl Demand {
-    /// Returns what is known about a job's shards before any are planned.
+    /// Returns a job's kind and requirements. [`World::demand_of`](crate::World::demand_of) adds the consent it needs.
     pub fn of_job(job: &JobSubmitted) -> Demand {
         Demand { kind: Some(job.kind.clone()), ..job.requirements.clone().into() }
     }
 
-    /// Returns the demand of shards for which the job's adapter estimates these resources and this run time.
-    pub fn of_stage(job: &JobSubmitted, estimate: Resources, shard_cost_ns: u64) -> Demand {
-        let mut demand = Demand::of_job(job);
+    /// Raises a job's demand to that of shards for which its adapter estimates these resources and this run time.
+    ///
+    /// Tasks count as long until they have been measured.
+    pub fn for_stage(self, estimate: Resources, shard_cost_ns: u64) -> Demand {
+        let mut demand = self;
         let required = &mut demand.required;
         required.cpus = required.cpus.max(estimate.cores);
         required.mem_bytes_min = required.mem_bytes_min.max(round_up(estimate.memory_bytes));
@@ -48,14 +61,17 @@ impl Demand {
         if estimate.gpus > required.resources().gpus {
             required.gpu = Some(Gpus { count: estimate.gpus, ..gpus }.to_string());
         }
-        if shard_cost_ns > SHORT_SHARD_NS_MAX || required.gpu.is_some() {
-            demand.sharing = Sharing::Reserved;
-        }
+        demand.sharing = demand.sharing_if(shard_cost_ns <= SHORT_SHARD_NS_MAX && demand.consent.is_none());
         demand
     }
 
     pub(crate) fn excludes(&self, agent: AgentId) -> bool {
         self.excluded.binary_search(&agent).is_ok()
+    }
+
+    /// Returns how the shards share an agent, depending on whether they `are_short`.
+    pub(crate) fn sharing_if(&self, are_short: bool) -> Sharing {
+        if are_short && self.required.gpu.is_none() { Sharing::Prefetched } else { Sharing::Reserved }
     }
 
     /// Returns what a shard uses while it runs.

@@ -42,9 +42,9 @@ pub enum Rejection {
     /// The project has too many unexpired idempotency keys.
     #[error("the project has used too many idempotency keys; each expires after 24 hours")]
     IdempotencyFull,
-    /// No class of agents can meet the job's requirements.
+    /// No agent meets the job's requirements, or has the consent to run it.
     #[error("{detail}")]
-    Unschedulable { detail: String },
+    Unschedulable { detail: String, fix: String },
     /// The project has insufficient credits or quota.
     #[error("{detail}")]
     QuotaExceeded { detail: String },

@@ -5,11 +5,13 @@
 //! hub recover [--force] --data DIR      recovers a stopped node; prints {"Ok": REMOVED NODES} or {"Err": MESSAGE}
 //! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
+//! Before `--data`, an agent accepts `--allow-commands PROJECT`, followed by `--allow-network` or `--allow-unconfined`.
 //! Writing `drain` to stdin triggers a graceful shutdown.
 //! `FORGE_TEST_LOG` is the log filter for stderr, with the same syntax as `FORGE_LOG`.
 
 use anyhow::{Context, anyhow, bail};
 use forge_agent::AgentConfig;
+use forge_event::CommandConsent;
 use forge_hub::Node;
 use forge_hub::node::STORAGE_EXIT;
 use forge_hub::node::config::NodeFile;
@@ -43,7 +45,9 @@ async fn run() -> anyhow::Result<ExitCode> {
     match arguments[..] {
         ["hub", "run", "-o", "json", "--data", _] => node(dir).await,
         ["hub", "recover", ref flags @ .., "--data", _] => recover(dir, flags == ["--force"]).await,
-        ["agent", "run", "--slots", slots, "--data", _] => agent(dir, slots.parse().context("--slots")?).await,
+        ["agent", "run", "--slots", slots, ref flags @ .., "--data", _] => {
+            agent(dir, slots.parse().context("--slots")?, flags).await
+        }
         _ => bail!("unknown arguments: {arguments:?}"),
     }
 }
@@ -94,8 +98,17 @@ async fn recover(dir: &Path, force: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn agent(dir: &Path, slots: u32) -> anyhow::Result<ExitCode> {
-    let config = AgentConfig { slots, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
+async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCode> {
+    let commands = match flags {
+        [] => CommandConsent::default(),
+        ["--allow-commands", project, terms @ ..] => CommandConsent {
+            projects: vec![project.to_string()],
+            network: terms.contains(&"--allow-network"),
+            unconfined: terms.contains(&"--allow-unconfined"),
+        },
+        _ => bail!("unknown flags: {flags:?}"),
+    };
+    let config = AgentConfig { slots, commands, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
     let agent = forge_agent::Fleet::default().start(config).await?;
     let mut line = first_line();
     let ready = tokio::select! {

@@ -70,6 +70,17 @@ pub struct Drain {
     pub reason: Option<String>,
 }
 
+/// Whose commands an agent's owner lets it run.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AllowedCommands {
+    /// Project IDs or names. Each project also has to allow the agent's provider.
+    pub projects: Vec<String>,
+    /// Whether jobs that ask for the network may use it.
+    pub network: bool,
+    /// Whether commands run although the machine cannot confine them.
+    pub unconfined: bool,
+}
+
 /// A machine that computes shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Agent {
@@ -92,7 +103,7 @@ pub struct Agent {
     pub trust_level_change: Option<TrustLevelChange>,
     /// Number of results that passed a spot check.
     pub confirmed: u64,
-    /// Maximum number of concurrent leases at the agent's trust level.
+    /// Maximum number of concurrent leases at the agent's trust level, not counting the tasks of commands.
     pub lease_limit: u32,
     /// CPU class.
     pub class: String,
@@ -104,6 +115,7 @@ pub struct Agent {
     pub software: Vec<String>,
     /// The kinds of job that the agent accepts. An empty list means all kinds.
     pub kinds: Vec<String>,
+    pub commands: AllowedCommands,
     /// What the agent declared in its current or last session.
     pub capacity: Resources,
     /// What its shards have reserved. Short shards that are prefetched have no reservation.
@@ -139,6 +151,7 @@ pub struct Agent {
 impl Agent {
     pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
+        let CommandConsent { projects, network, unconfined } = capabilities.commands.clone();
         let (reputation, worker) = (&world.verification.trust()[id], &world.scheduler.workers()[id]);
         let chain = &world.aggregation.chains()[id];
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
@@ -169,6 +182,7 @@ impl Agent {
             region: capabilities.region.clone(),
             software: capabilities.software.clone(),
             kinds: capabilities.kinds.clone(),
+            commands: AllowedCommands { projects, network, unconfined },
             capacity: worker.capacity.into(),
             reserved: worker.reserved.into(),
             node: agent.session.map(|s| s.node.to_string()),
@@ -218,6 +232,14 @@ impl Agent {
     /// Formats the round-trip time, or returns `None` if the agent is offline.
     pub fn rtt(&self) -> Option<String> {
         self.node.as_ref().map(|_| format!("{:.1} ms", self.rtt_ms))
+    }
+
+    /// Lists the projects whose commands the agent runs, and on what terms.
+    pub fn accepted_commands(&self) -> String {
+        let AllowedCommands { projects, network, unconfined } = &self.commands;
+        let terms = [(network, "; network allowed"), (unconfined, "; unconfined")];
+        let terms: String = terms.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        if projects.is_empty() { "none".into() } else { projects.join(", ") + &terms }
     }
 
     /// Lists the kinds of job that the agent accepts.

@@ -75,12 +75,19 @@ pub struct Cost {
     /// What the total cannot exceed. For an active job with several stages, this is its `limits.max_credits`, or null
     /// if it has none: each stage is planned and priced from the results of the one before.
     pub max: Option<String>,
+    /// Whether the cost depends on the running time, as for a command. While such a job is active, `planned` is what it
+    /// has spent and reserved, and `max` is its `limits.max_credits`. For a task, both are the most that an attempt costs.
+    pub metered: bool,
 }
 
 impl core::fmt::Display for Cost {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let Cost { charged, planned, max } = self;
+        let Cost { charged, planned, max, metered } = self;
         match (charged, max) {
+            (None, Some(max)) if *metered => write!(f, "up to {max} credits per attempt"),
+            (Some(charged), None) if *metered => {
+                write!(f, "{charged} credits so far, by running time; no limit is set")
+            }
             (Some(charged), Some(max)) if charged != max => write!(f, "{charged} credits so far, at most {max}"),
             (_, Some(max)) => write!(f, "{max} credits"),
             (charged, None) => {
@@ -117,10 +124,11 @@ impl From<source::Explanation> for Explanation {
             until: agent.until.map(|until| until.to_string()),
             lease: agent.lease.map(|lease| lease.to_string()),
         };
-        let cost = |source::Cost { charged, planned, max }| Cost {
+        let cost = |source::Cost { charged, planned, max, is_metered }| Cost {
             charged: charged.map(|charged| charged.to_string()),
             planned: planned.to_string(),
             max: max.map(|max| max.to_string()),
+            metered: is_metered,
         };
         Explanation {
             subject: source.subject,

@@ -28,6 +28,8 @@ named! {
         Measured = "measured",
         /// The job kind's cost model alone.
         Model = "model",
+        /// The job's time limit, which is only an upper bound. The hub cannot estimate a command.
+        TimeLimit = "time-limit",
     }
 }
 
@@ -47,18 +49,34 @@ pub struct Replication {
     pub expected_overhead: f64,
 }
 
+/// The price of a task, which is charged for the time that it runs.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct MeteredPrice {
+    /// Credits per second, for all of the task's cores.
+    pub per_second: String,
+    /// The price of an attempt that reaches the time limit. This much is reserved for each running task.
+    pub per_attempt_max: String,
+}
+
 /// Range of the estimated cost.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedCredits {
-    /// The price of the first stage's results.
+    /// The price of the first stage's results, or 0 if it is metered.
     pub low: String,
-    /// The price including the verification that the job requests. For a job with several stages, this is its
-    /// `limits.max_credits`, or null if it has none.
+    /// The price including the verification that the job requests. For a job that is metered or has several stages, this
+    /// is its `limits.max_credits`, or null if it has none.
     pub high: Option<String>,
+    /// Present if the cost depends on the running time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metered: Option<MeteredPrice>,
 }
 
 impl core::fmt::Display for PlannedCredits {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        if let Some(MeteredPrice { per_second, per_attempt_max }) = &self.metered {
+            write!(f, "{per_second} credits per second of each task, up to {per_attempt_max} per attempt")?;
+            return self.high.as_ref().map_or(Ok(()), |high| write!(f, " and {high} in total"));
+        }
         // Rounding could state a maximum that the job exceeds.
         match (&self.low, &self.high) {
             (low, None) => write!(f, "at least {low} credits"),
@@ -81,6 +99,12 @@ named! {
     pub enum Mismatch {
         Offline = "offline",
         Draining = "draining",
+        /// Its owner has not allowed the project's commands.
+        AgentConsent = "agent-consent",
+        /// The project has not allowed its provider.
+        ProjectConsent = "project-consent",
+        Network = "network",
+        Quarantined = "quarantined",
         Kind = "kind",
         Cpus = "cpus",
         Scratch = "scratch",
@@ -110,7 +134,7 @@ pub struct Plan {
     pub shards: PlannedShards,
     pub replication: Replication,
     pub credits: PlannedCredits,
-    /// Time from submission to result on an otherwise idle cluster; null if no agent matches.
+    /// Time from submission to result on an otherwise idle cluster; null if no agent matches or the job is metered.
     pub eta: Option<DurationEstimate>,
     pub capacity: Capacity,
     /// At most 100.

@@ -208,8 +208,9 @@ impl From<Rejection> for Problem {
             }
             Rejection::IdempotencyInFlight => Problem::new(Code::IdempotencyInFlight, detail),
             Rejection::IdempotencyFull | Rejection::TooManyJobs { .. } => Problem::new(Code::RateLimited, detail),
-            Rejection::Unschedulable { .. } => Problem::new(Code::Unschedulable, detail)
-                .with_fix("relax them, or set \"allow_wait\": true to wait for such an agent"),
+            Rejection::Unschedulable { fix, .. } => Problem::new(Code::Unschedulable, detail)
+                .with_fix(fix)
+                .with_fix("set \"allow_wait\": true to wait for a matching agent"),
             Rejection::QuotaExceeded { .. } => Problem::new(Code::QuotaExceeded, detail),
             Rejection::StaleEtag { .. } => Problem::new(Code::StaleEtag, detail),
             Rejection::Forbidden { .. } => Problem::new(Code::Forbidden, detail),

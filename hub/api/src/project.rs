@@ -131,6 +131,8 @@ pub struct Project {
     pub available: String,
     pub escrow: String,
     pub vmem: VMem,
+    /// IDs of the providers whose agents may run the project's commands.
+    pub allowed_providers: Vec<String>,
 }
 
 impl Project {
@@ -144,6 +146,7 @@ impl Project {
             weight: project.weight,
             available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
             escrow: world.ledger.escrow(id).to_string(),
+            allowed_providers: world.scheduler.workers().allowed_providers(id).map(|id| id.to_string()).collect(),
             vmem: VMem {
                 used_bytes,
                 charged_bytes: world.jobs.load(id).accumulator_bytes,

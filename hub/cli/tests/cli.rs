@@ -2,6 +2,8 @@
 
 #[path = "cli/backup.rs"]
 mod backup;
+#[path = "cli/consent.rs"]
+mod consent;
 #[path = "cli/daemon.rs"]
 mod daemon;
 #[path = "cli/deletion.rs"]

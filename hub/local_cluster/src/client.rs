@@ -140,6 +140,15 @@ impl Client {
         serde_json::from_slice(&response.with_context(|| format!("POST {path}"))?.bytes).context("invalid response")
     }
 
+    /// Allows a provider's agents to run a project's commands.
+    ///
+    /// # Errors
+    /// See [`Client::retry`].
+    pub async fn allow_provider(&self, project: &str, provider: &str) -> Result<()> {
+        let path = format!("/v1/projects/{project}/providers/{provider}");
+        self.retry(|| self.request(Method::PUT, &path)).await.with_context(|| format!("PUT {path}")).map(drop)
+    }
+
     /// Uploads a blob.
     ///
     /// # Errors

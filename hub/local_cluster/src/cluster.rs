@@ -82,6 +82,8 @@ pub struct AgentOptions {
     pub is_anchor: bool,
     /// Whether the agent returns plausible but wrong results.
     pub is_dishonest: bool,
+    /// Whether the agent runs the default project's commands, with the network and even if it cannot confine them.
+    pub runs_commands: bool,
 }
 
 /// The line that a node prints once it is ready.
@@ -135,11 +137,15 @@ impl LocalCluster {
     /// Fails if the hub rejects the request.
     pub async fn issue_credits(&self, amount: &str) -> Result<String> {
         let client = self.client()?;
-        let projects: Page<Project> = client.get_as("/v1/projects").await?;
-        let project = projects.data.into_iter().next().context("the cluster has no projects")?.id;
+        let project = self.default_project().await?;
         let request = CreditsRequest { amount: amount.into(), reference: Some("local cluster".into()) };
         let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
         Ok(project)
+    }
+
+    async fn default_project(&self) -> Result<String> {
+        let projects: Page<Project> = self.client()?.get_as("/v1/projects").await?;
+        Ok(projects.data.into_iter().next().context("the cluster has no projects")?.id)
     }
 
     /// Returns an unused path under the cluster's directory.
@@ -299,10 +305,23 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an agent does not connect.
     pub async fn start_agents(&mut self, count: usize, slots: u32) -> Result<Vec<String>> {
+        self.start_several(count, slots, false).await
+    }
+
+    /// Like [`LocalCluster::start_agents`], with the consent of both sides to run the default project's commands.
+    ///
+    /// # Errors
+    /// Fails if an agent does not connect.
+    pub async fn start_command_agents(&mut self, count: usize, slots: u32) -> Result<Vec<String>> {
+        self.start_several(count, slots, true).await
+    }
+
+    async fn start_several(&mut self, count: usize, slots: u32, runs_commands: bool) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
-            started.push(self.start_agent(AgentOptions { slots, is_anchor, is_dishonest: false }).await?);
+            started
+                .push(self.start_agent(AgentOptions { slots, is_anchor, is_dishonest: false, runs_commands }).await?);
         }
         Ok(started)
     }
@@ -317,7 +336,13 @@ impl LocalCluster {
         let directory = self.new_directory("agent");
         let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
         let slots = options.slots.to_string();
-        let mut arguments = vec!["agent", "run", "--slots", &slots, "--data", utf8(&directory)?];
+        let project = if options.runs_commands { Some(self.default_project().await?) } else { None };
+        let mut arguments = vec!["agent", "run", "--slots", &slots];
+        if let Some(project) = &project {
+            self.client()?.allow_provider(project, &provider).await?;
+            arguments.extend(["--allow-commands", project, "--allow-network", "--allow-unconfined"]);
+        }
+        arguments.extend(["--data", utf8(&directory)?]);
         arguments.extend(options.is_dishonest.then_some("--lie"));
         let mut process = Process::start(&self.program, &arguments, &directory)?;
         process.read(WAIT).await.with_context(|| format!("starting {agent}"))?;

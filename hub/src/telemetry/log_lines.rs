@@ -90,6 +90,9 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             let period = e.period.map_or("none".into(), show_period);
             line!(info, index, "retention period set", project = %e.project, period, key);
         }
+        Event::ProjectConsentSet(e) => {
+            line!(info, index, "consent to commands set", project = %e.project, provider = %e.provider, allowed = e.is_allowed, key);
+        }
         Event::ProjectDeleted(e) => {
             line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
         }

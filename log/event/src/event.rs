@@ -87,6 +87,7 @@ events! {
     ProjectChanged Fact(ClusterAdmin) "project.changed",
     QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
     ProjectRetentionSet Fact(JobsWrite) "project.retention_set",
+    ProjectConsentSet Fact(JobsWrite) "project.consent_set",
     ProjectDeleted Fact(ClusterAdmin) "project.deleted",
     KeyCreated Fact(ClusterAdmin) "key.created",
     KeyRevoked Fact(ClusterAdmin) "key.revoked",

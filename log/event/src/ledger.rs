@@ -73,7 +73,8 @@ pub struct CreditAccrued {
     pub purpose: Purpose,
     pub results: Vec<PaidResults>,
     pub count: u64,
-    /// The charge per result. It is below the price if the verification budget cannot afford more.
+    /// The charge per result. It is below the price if the verification budget cannot afford more. Tasks differ in
+    /// price, and share one event at their mean.
     pub rate: Rate,
     /// Version of the price table that applies.
     pub prices: u32,

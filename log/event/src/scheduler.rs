@@ -64,6 +64,8 @@ named! {
         /// Another attempt finished the shard first.
         Raced = "raced",
         Cancelled = "cancelled",
+        /// The project or the agent's owner withdrew their consent to the task.
+        Disallowed = "disallowed",
     }
 }
 
@@ -107,8 +109,8 @@ pub struct ShardReportedFailed {
 impl ShardReportedFailed {
     /// Failure code for a full disk. The shard is not at fault and is reassigned.
     pub const DISK_FULL: &str = "agent-disk-full";
-    /// Failure code for a prefetched shard of a metered job that was still waiting for a core after about 2 s. The agent
-    /// hands it back unstarted, which counts against neither of them. A shard with a reservation is never handed back.
+    /// Failure code for a prefetched task that was still waiting for a core after about 2 s. The agent
+    /// hands it back unstarted, which counts against neither of them. A task with a reservation is never handed back.
     pub const NOT_STARTED_IN_TIME: &str = "not-started-in-time";
     /// Failure code for an upload that the project's blob quota has no room for.
     pub const OVER_QUOTA: &str = "blob-quota-exceeded";
@@ -133,6 +135,8 @@ named! {
         TaskFailed = "task-failed",
         /// The task's program ran out of memory, and gets more. The result stays paid.
         OutOfMemory = "out-of-memory",
+        /// The agent reported [`ShardReportedFailed::NOT_STARTED_IN_TIME`].
+        HandedBack = "handed-back",
     }
 }
 

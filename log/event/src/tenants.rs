@@ -63,6 +63,14 @@ pub struct ProjectRetentionSet {
     pub period: Option<DurationMs>,
 }
 
+/// Allows a provider's agents to run a project's own programs, or withdraws that consent, also from open jobs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProjectConsentSet {
+    pub project: ProjectId,
+    pub provider: ProviderId,
+    pub is_allowed: bool,
+}
+
 /// Closes a project and revokes its API keys. Its jobs and blobs expire at once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProjectDeleted {

@@ -71,7 +71,7 @@ impl Explainer<'_> {
                 let headline = format!("The agent is quarantined and {effect}, because {why}");
                 Some(Why::new(Reason::Quarantined, since, headline))
             }
-            TrustLevel::Probation if worker.leases >= reputation.lease_limit() => {
+            TrustLevel::Probation if worker.lease_room(false) == 0 => {
                 let shards = match reputation.lease_limit() {
                     1 => "one shard".into(),
                     limit => format!("{limit} shards"),
@@ -149,6 +149,14 @@ impl Explainer<'_> {
         let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &required(*job))).collect();
         let has_room = |job: &&JobId| worker.room_for(&required(**job)) > 0;
         let now = fits.iter().filter(has_room).count();
+        // An agent that runs commands has room for those even at its lease limit.
+        if now == 0
+            && !fits.is_empty()
+            && worker.lease_room(false) == 0
+            && let Some(why) = self.why_limited_agent(id)
+        {
+            return why;
+        }
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
         let (leases, window) = (worker.leases, worker.window);
         let (code, headline) = match (pending.len(), fits.len()) {

@@ -3,57 +3,11 @@
 use super::Explainer;
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
 use crate::agents::Agent;
-use crate::demand::{Demand, size};
-use alloc::format;
+use crate::demand::Demand;
+use crate::scheduler::{Condition, Refusal, Test};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
-
-struct Condition {
-    name: String,
-    /// A demand that consists only of this condition.
-    required: Demand,
-}
-
-/// Splits a demand into one condition per requirement.
-fn conditions_of(Demand { kind, required: all, excluded, .. }: &Demand, any_agent_picks_kinds: bool) -> Vec<Condition> {
-    let mut conditions = Vec::new();
-    if let Some(name) = kind.as_ref().filter(|_| any_agent_picks_kinds) {
-        let required = Demand { kind: kind.clone(), ..Demand::default() };
-        conditions.push(Condition { name: format!("kind={name}"), required });
-    }
-    let mut add = |name, required: Requirements| conditions.push(Condition { name, required: required.into() });
-    let none = Requirements::default;
-    if all.cpus > 1 {
-        add(format!("cpus>={}", all.cpus), Requirements { cpus: all.cpus, ..none() });
-    }
-    if let Some(class) = &all.cpu_class {
-        add(format!("class={class}"), Requirements { cpu_class: Some(class.clone()), ..none() });
-    }
-    if let Some(gpu) = &all.gpu {
-        add(format!("gpu={gpu}"), Requirements { gpu: Some(gpu.clone()), ..none() });
-    }
-    if all.mem_bytes_min > 0 {
-        let mem_bytes_min = all.mem_bytes_min;
-        add(format!("memory>={}", size(mem_bytes_min)), Requirements { mem_bytes_min, ..none() });
-    }
-    if all.scratch_bytes_min > 0 {
-        let scratch_bytes_min = all.scratch_bytes_min;
-        add(format!("scratch>={}", size(scratch_bytes_min)), Requirements { scratch_bytes_min, ..none() });
-    }
-    if !all.regions.is_empty() {
-        let name = format!("region in [{}]", all.regions.join(","));
-        add(name, Requirements { regions: all.regions.clone(), ..none() });
-    }
-    for software in &all.software {
-        add(format!("software={software}"), Requirements { software: alloc::vec![software.clone()], ..none() });
-    }
-    if !excluded.is_empty() {
-        let required = Demand { excluded: excluded.clone(), ..Demand::default() };
-        conditions.push(Condition { name: "health (not excluded for failing this job's tasks)".into(), required });
-    }
-    conditions
-}
 
 pub(super) struct Funnel {
     pub steps: Vec<Step>,
@@ -61,6 +15,8 @@ pub(super) struct Funnel {
     pub stop: Option<Reason>,
     /// The filter that eliminates the last agent.
     pub by: Option<String>,
+    /// Whether that filter is about consent.
+    pub lacks_consent: bool,
     pub agents: Vec<AgentVerdict>,
     /// Number of agents that meet all requirements and accept work.
     pub matching: u64,
@@ -69,13 +25,9 @@ pub(super) struct Funnel {
 }
 
 impl Explainer<'_> {
-    fn conditions_of(&self, demand: &Demand) -> Vec<Condition> {
-        conditions_of(demand, self.scheduler.workers().classes().any(|class| !class.kinds.is_empty()))
-    }
-
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
-        let conditions = self.conditions_of(required);
+        let conditions = self.scheduler.workers().conditions_of(required);
         let after = ["not draining", "with no prior failure", "with a free slot"];
         let (first, last) = (2, 2 + conditions.len());
         let mut counts = alloc::vec![0u64; last + after.len()];
@@ -83,7 +35,7 @@ impl Explainer<'_> {
         let mut lost_but_matching = false;
         for (id, agent) in self.agents.iter() {
             let has_room = self.scheduler.workers()[id].room_for(required) > 0;
-            let passed = self.passes(id, &conditions, avoid.contains(&id), has_room);
+            let passed = self.passes(id, required, &conditions, avoid.contains(&id), has_room);
             counts[..=passed].iter_mut().for_each(|n| *n += 1);
             let is_lost = passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
             lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
@@ -111,6 +63,9 @@ impl Explainer<'_> {
         });
         Funnel {
             by: empty.map(|at| steps[at].filter.clone()),
+            lacks_consent: empty
+                .and_then(|at| conditions.get(at.checked_sub(first)?))
+                .is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
             matching: counts[last],
             draining: counts[last - 1] - counts[last],
             stop,
@@ -121,18 +76,21 @@ impl Explainer<'_> {
 
     /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.
     pub(super) fn first_unmet(&self, id: AgentId, required: &Demand) -> Option<String> {
-        let unmet = self
-            .conditions_of(required)
-            .into_iter()
-            .find(|condition| !self.scheduler.workers().meets(id, &condition.required))?;
-        Some(unmet.name.chars().take_while(char::is_ascii_alphabetic).collect())
+        let workers = self.scheduler.workers();
+        let conditions = workers.conditions_of(required);
+        let unmet = conditions.get(workers.passed_count(id, required, &conditions))?;
+        Some(match unmet.test {
+            Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
+            Test::Lacks(Refusal::Owner | Refusal::Project) => "consent".into(),
+            Test::Lacks(Refusal::Network) => "network".into(),
+            Test::Lacks(Refusal::Quarantine) => "trust".into(),
+        })
     }
 
     /// Returns the index of the last filter that the agent passes. `failed` is true if it has already failed the shard.
-    fn passes(&self, id: AgentId, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
+    fn passes(&self, id: AgentId, demand: &Demand, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
-        let met =
-            conditions.iter().take_while(|condition| self.scheduler.workers().meets(id, &condition.required)).count();
+        let met = self.scheduler.workers().passed_count(id, demand, conditions);
         let further = [!session.draining, !failed, has_room];
         match met == conditions.len() {
             true => 1 + met + further.into_iter().take_while(|passes| *passes).count(),

@@ -3,7 +3,7 @@
 use super::Explainer;
 use super::{Cost, Explanation, Reason, Suggestion, Why};
 use crate::jobs::{Job, JobState};
-use crate::rules::{reservation, stage_cost, stage_price};
+use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
 use forge_event::*;
@@ -17,6 +17,10 @@ impl Explainer<'_> {
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
+        if job.tasks.is_some() && job.ended.is_none() {
+            let (planned, max) = (job.hold?.amount, job.submitted.limits.max_credits);
+            return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
+        }
         let planned = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
@@ -27,7 +31,7 @@ impl Explainer<'_> {
         // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
         let is_final = job.ended.is_some() || job.is_single_stage();
         let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits };
-        Some(Cost { charged: Some(Credits(job.charged)), planned, max })
+        Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.tasks.is_some() })
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
@@ -107,13 +111,16 @@ impl Explainer<'_> {
         Why::new(Reason::Verifying, since.filter(|_| sees_agents), headline)
     }
 
-    fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
+    pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
         let first = self.jobs.first_unfunded(job.project());
         match reservation(self, id) {
             Err(failure) => {
                 let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
-                let headline = format!("The job cannot {verb} yet: {}", failure.detail);
+                let headline = match job.running_count() {
+                    0 => format!("The job cannot {verb} yet: {}", failure.detail),
+                    count => format!("The job cannot run more than {count} at once: {}", failure.detail),
+                };
                 let mut why = Why::new(Reason::WaitingForCredits, since, headline);
                 let later = if job.has_next_stage() { "; later stages will need more" } else { "" };
                 why.suggestions.extend(self.missing_credits(id, job).map(|missing| Suggestion {
@@ -121,6 +128,7 @@ impl Explainer<'_> {
                     command: Some(format!("forge project credits {} {missing}", job.project())),
                     ..Suggestion::default()
                 }));
+                why.suggestions.extend(self.higher_limit(id, job));
                 why
             }
             Ok(_) if first != Some(id) => {
@@ -137,8 +145,18 @@ impl Explainer<'_> {
         }
     }
 
+    /// Suggests the `max_credits` that a job with tasks needs for one more.
+    fn higher_limit(&self, id: JobId, job: &Job) -> Option<Suggestion> {
+        let needed = Credits(job.hold.map_or(0, |hold| hold.amount.0) + Escrow::of(self, id)?.shortfall(1));
+        (needed > job.submitted.limits.max_credits?).then(|| Suggestion {
+            change: format!("raise the job's limit to at least {needed} credits"),
+            command: Some(format!("forge job set {id} --max-credits {needed}")),
+            ..Suggestion::default()
+        })
+    }
+
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
-        let cost = stage_cost(self, id)?;
+        let cost = Escrow::of(self, id).map(|escrow| Credits(escrow.shortfall(1))).or_else(|| stage_cost(self, id))?;
         let available = self.ledger.available(job.project());
         let missing = cost.0.saturating_sub(available.0);
         (missing > 0).then_some(Credits(missing))

@@ -149,6 +149,9 @@ pub struct Cost {
     pub planned: Credits,
     /// What the total cannot exceed. `None` for an open job with several stages and no credit limit.
     pub max: Option<Credits>,
+    /// Whether the job has tasks. An open one then has no price, and `planned` is what it has spent and reserved. For one
+    /// task, `planned` and `max` are what an attempt costs if it reaches the time limit.
+    pub is_metered: bool,
 }
 
 /// Why a job, shard or agent is in its current state, and what would change that.

@@ -6,6 +6,7 @@ use crate::agents::Agent;
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
+use crate::rules::Obstacle;
 use crate::scheduler::{Grant, JobWork, Retry};
 use crate::verification::SpotCheck;
 use alloc::format;
@@ -20,12 +21,15 @@ impl Explainer<'_> {
             return None;
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
-        let charge = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard)).pop_first();
-        let cost = charge.map(|(rate, _)| Credits(rate.of(1))).map(|price| Cost {
-            charged: None,
-            planned: price,
-            max: Some(price),
-        });
+        let charge = match job.tasks {
+            Some(tasks) => self.ledger.task_charge(job, tasks.time_limit),
+            None => {
+                let rates = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard));
+                rates.keys().next().map(|rate| Credits(rate.of(1)))
+            }
+        };
+        let is_metered = job.tasks.is_some();
+        let cost = charge.map(|price| Cost { charged: None, planned: price, max: Some(price), is_metered });
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
 
@@ -115,6 +119,9 @@ impl Explainer<'_> {
         if let Some(why) = self.why_paused(id.job, job) {
             return why;
         }
+        if job.is_starved {
+            return self.why_unpaid(id.job, job);
+        }
         let retry = work.retry(id.shard).filter(|r| r.pending);
         let unassigned = work.unassigned.iter().find(|f| f.next <= id.shard && id.shard <= f.last);
         let since = retry.map(|r| r.origin).or(unassigned.map(|f| f.origin));
@@ -142,12 +149,19 @@ impl Explainer<'_> {
         let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
+        let lacks_consent = funnel.lacks_consent && funnel.stop == Some(Reason::NoMatchingAgent);
+        let obstacle = lacks_consent.then(|| Obstacle::find(self, &demand, self.agents.connected())).flatten();
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => {
                 (Reason::NoAgents, "No agents are enrolled; run `forge agents invite` to add one".to_string())
             }
             Some(Reason::AllAgentsLost) => (Reason::AllAgentsLost, "No eligible agent is connected".to_string()),
-            Some(Reason::NoMatchingAgent) => (Reason::NoMatchingAgent, format!("No connected agent matches {by}")),
+            Some(Reason::NoMatchingAgent) => match &obstacle {
+                Some(obstacle) => {
+                    (Reason::NoMatchingAgent, format!("No connected agent may run it: {}", obstacle.detail))
+                }
+                None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}")),
+            },
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |r| r.avoids_until());
                 let left = time_left(self.at, until);
@@ -179,6 +193,11 @@ impl Explainer<'_> {
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
         let mut why = Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand) } else { headline });
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
+        why.suggestions.extend(obstacle.map(|Obstacle { change, command, .. }| Suggestion {
+            change,
+            command,
+            ..Suggestion::default()
+        }));
         if code == Reason::BehindOtherJobs {
             why.suggestions.extend(higher_priority(id.job, work));
         }

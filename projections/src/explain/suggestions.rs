@@ -50,7 +50,8 @@ impl Explainer<'_> {
             let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
             (adds > 0).then(|| Suggestion { change, additional_agents: Some(adds), ..Suggestion::default() })
         });
-        let missing = funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent));
+        let missing =
+            funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent) && !funnel.lacks_consent);
         let connect = missing
             .map(|by| Suggestion { change: format!("connect an agent that matches {by}"), ..Suggestion::default() });
         tried.chain(connect).collect()

@@ -140,6 +140,7 @@ event_data! { |e, cx|
         replaces: Option<EventIndex>,
     }
     ProjectRetentionSet "project.retention_set" { period_ms: Option<u64> = e.period.map(|period| period.0) }
+    ProjectConsentSet "project.consent_set" { provider: String, is_allowed: bool }
     ProjectDeleted "project.deleted" { balance: String, entries: Vec<LedgerPosting> = cx.entries() }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,

@@ -180,6 +180,7 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::BlobRecorded(e) => e.project.to_string(),
         Event::BlobDeleted(e) => e.project.to_string(),
         Event::ProjectRetentionSet(e) => e.project.to_string(),
+        Event::ProjectConsentSet(e) => e.project.to_string(),
         Event::ProjectDeleted(e) => e.project.to_string(),
         // Effect events carry the job ID in `data`.
         Event::EffectStarted(_) | Event::EffectFailed(_) => return None,

@@ -1,6 +1,6 @@
 //! State transitions of jobs.
 
-use super::{Failure, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage};
+use super::{Failure, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage, TaskTimes};
 use crate::adapter::Adapter;
 use crate::cluster::Now;
 use alloc::sync::Arc;
@@ -184,6 +184,28 @@ impl Jobs {
             job.hold.get_or_insert(first).amount.0 += price.0;
             job.accumulator_bytes += job.current_stage().1.accumulator_bytes;
         });
+    }
+
+    /// Records that the escrow of an admitted job with tasks has grown or shrunk by `amount` micro-credits.
+    pub(crate) fn adjust_hold(&mut self, id: JobId, amount: i128) {
+        let hold = self.job_mut(id).hold.as_mut().expect("the job is admitted");
+        hold.amount.0 = hold.amount.0.saturating_add_signed(amount);
+    }
+
+    pub(crate) fn set_starved(&mut self, id: JobId, is_starved: bool) {
+        self.job_mut(id).is_starved = is_starved;
+        self.set_unfunded(id, is_starved);
+    }
+
+    /// Changes what is known about the times of a job's tasks, and prefetches them from now on if they are short.
+    pub(crate) fn time_tasks(&mut self, id: JobId, change: impl FnOnce(&mut TaskTimes)) {
+        let job = self.job_mut(id);
+        change(&mut job.task_times);
+        let demand = &mut job.stages.last_mut().expect("the job has a plan").demand;
+        let sharing = demand.sharing_if(job.task_times.are_short());
+        if demand.sharing != sharing {
+            Arc::make_mut(demand).sharing = sharing;
+        }
     }
 
     pub(crate) fn admit(&mut self, id: JobId, index: EventIndex) {

@@ -1,5 +1,6 @@
 //! The record of one job.
 
+use super::TaskTimes;
 use crate::adapter::{Accumulator, Adapter, Adapters, TaskPolicy};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
@@ -66,7 +67,7 @@ impl Stage {
 pub struct Hold {
     /// The first `credit.held` event.
     pub transfer: TransferId,
-    /// The price of the funded stages that have not been discarded.
+    /// The price of the funded stages that have not been discarded. For a job with tasks, its charges plus its escrow.
     pub amount: Credits,
     /// The `job.admitted` event.
     pub admitted: EventIndex,
@@ -154,6 +155,9 @@ pub struct Job {
     /// The version of the price table at submission, which applies to all stages.
     pub prices: u32,
     pub hold: Option<Hold>,
+    /// Whether the job has tasks to start, but its escrow does not cover the next one.
+    pub is_starved: bool,
+    pub task_times: TaskTimes,
     /// Shards planned so far, over all stages.
     pub shard_count: u64,
     /// Shards that have been assigned at least once and have no accepted result. 0 once the job has finished.

@@ -2,10 +2,12 @@
 
 mod apply;
 mod job;
+mod task_times;
 
 pub(crate) use apply::Progress;
 pub(crate) use job::BoundStage;
 pub use job::{Failure, Hold, Job, JobResult, JobState, RunningEffect, Stage};
+pub use task_times::TaskTimes;
 
 use crate::cluster::Cluster;
 use crate::collections::CowMap;
@@ -45,7 +47,7 @@ pub struct Jobs {
     loads: CowMap<ProjectId, ProjectLoad>,
     /// Jobs whose next stage has to be planned, or whose result has to be reduced.
     effects: CowMap<(ProjectId, JobId), ()>,
-    /// Jobs whose current stage is waiting for credits or accumulator memory, in the order in which they are funded.
+    /// Jobs whose current stage or next task is waiting for credits or accumulator memory, in the order of funding.
     /// New jobs (`true`) come after admitted ones, which free what they hold only by finishing.
     unfunded: CowMap<(ProjectId, (bool, JobId)), ()>,
     /// Projects that can fund their first unfunded job now.

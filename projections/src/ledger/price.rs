@@ -1,6 +1,7 @@
 //! Prices: core time according to the adapter's cost model, multiplied by the price of a core-second.
 //!
-//! A job costs the same however it is sharded, except that each shard is rounded up to a whole micro-credit.
+//! A job costs the same however it is sharded, except that each shard is rounded up to a whole micro-credit. Tasks have no
+//! cost model, and are charged for the time that they take.
 
 use crate::adapter::ShardCosts;
 use forge_event::*;
@@ -34,6 +35,11 @@ impl Price {
     pub fn of_shard(self, cost_ns: u64) -> Rate {
         let charge = (u128::from(cost_ns) * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1_000_000_000);
         Rate { num: u64::try_from(charge).unwrap_or(u64::MAX), den: 1 }
+    }
+
+    /// Returns the charge for a task that occupies `cores` for `time`.
+    pub fn of_task(self, cores: u32, time: DurationMs) -> Credits {
+        Credits(self.of_shard(time.0.saturating_mul(1_000_000).saturating_mul(cores.into())).num.into())
     }
 
     /// Returns the charge for all shards of a stage, in micro-credits.

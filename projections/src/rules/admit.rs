@@ -34,6 +34,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             world.tenants.admit(fact)
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
+        Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
         Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),
         Event::ProjectDeleted(e) => deletion::admit_project(world, e, at),

@@ -1,7 +1,7 @@
 //! Routes each event to the subsystems that it concerns.
 
 use super::verification::{recall, spot_checks, trust};
-use super::{agents, jobs, payments, results, scheduling, tasks};
+use super::{agents, jobs, metering, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::*;
@@ -40,7 +40,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
         Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
-        Event::ProjectDeleted(_) => {
+        Event::ProjectConsentSet(e) => super::consent::set(world, e),
+        Event::ProjectDeleted(e) => {
+            world.scheduler.workers_mut().forget_project(e.project);
             world.tenants.apply(event, now.index);
             payments::apply(world, event, adapters);
         }
@@ -68,6 +70,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             agents::availability_changed(world, e.agent);
             trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
+            world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
         }
         Event::AgentDrained(e) => {
@@ -102,7 +105,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
 
         Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
-        Event::LeasesRenewed(e) => world.scheduler.renew(e, &world.cluster, now.at),
+        Event::LeasesRenewed(e) => {
+            world.scheduler.renew(e, &world.cluster, now.at);
+            world.scheduler.reserve_prefetched_tasks(e.agent, &world.jobs);
+        }
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
         Event::AttemptLogged(e) => world.batch.attempt_log = Some((e.lease(), e.text.clone())),
@@ -114,7 +120,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 
         Event::ResultReceived(e) => results::apply::received(world, e),
-        Event::ResultAccepted(e) => results::apply::accepted(world, e),
+        Event::ResultAccepted(e) => results::apply::accepted(world, e, adapters),
         Event::ResultRejected(e) => results::apply::rejected(world, e),
         Event::ResultsSigned(e) => results::apply::signed(world, e, adapters),
         Event::CheckpointReceived(e) => world.aggregation.partial_shards_mut().set_checkpoint(e, now.index),
@@ -152,6 +158,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     // A result can arrive after its job has retired.
     if let Some(job) = job_of(now.index, event).filter(|job| !world.jobs.may_be_retired(*job)) {
         world.jobs.touch(job, now);
+        metering::refresh(world, job);
         jobs::retirement::refresh(world, job);
     }
     if let Some(project) = world.project_of(now.index, event) {

@@ -1,7 +1,7 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
-use super::{agents, jobs, payments, results, scheduling, tasks};
+use super::{agents, jobs, metering, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
@@ -85,6 +85,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // Move credits.
     jobs::decide::admissions(d);
     payments::pay(d, None);
+    metering::settle(d);
     payments::forfeit_holdback(d);
     payments::release_holdback(d);
     agents::forget_expired(d);

@@ -13,9 +13,11 @@ mod admit;
 mod agents;
 mod apply;
 mod blobs;
+mod consent;
 mod decide;
 mod deletion;
 mod jobs;
+mod metering;
 mod payments;
 mod results;
 mod scheduling;
@@ -26,7 +28,9 @@ pub use deletion::{RETENTION_MS, undeletable};
 pub use jobs::admit::{
     OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
 };
+pub(crate) use jobs::escrow::Escrow;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
+pub use jobs::obstacle::Obstacle;
 pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;

@@ -25,13 +25,12 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         Event::CreditHeld(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
-        Event::CreditReleased(CreditReleased { job, amount, .. })
-        | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => {
-            // The job has finished, or its later stages have just been discarded.
-            let job = &world.jobs[*job];
-            world.batch.because(job.ended.unwrap_or(job.updated));
-            world.tenants.unspend(job.project(), *amount, job.hold.expect("the job has reserved credits").admitted);
+        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.tasks.is_some()) => {
+            world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
+            unspend(world, e.job, e.amount);
         }
+        Event::CreditReleased(CreditReleased { job, amount, .. })
+        | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => unspend(world, *job, *amount),
         Event::CreditPosted(e) => {
             let confirmations = world.verification.trust()[e.agent].independent_count;
             world.batch.because(world.ledger.release_holdback(e.agent, confirmations, now.at));
@@ -58,6 +57,14 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         funding::refresh(world, project);
     }
     world.batch.metadata.entries = entries;
+}
+
+/// Takes credits that a job has given back off its project's daily total. The job has finished, its last tasks are
+/// running, or its later stages have just been discarded.
+fn unspend(world: &mut World, id: JobId, amount: Credits) {
+    let job = &world.jobs[id];
+    world.batch.because(job.ended.unwrap_or(job.updated));
+    world.tenants.unspend(job.project(), amount, job.hold.expect("the job has reserved credits").admitted);
 }
 
 /// Notes that accepted results have to be paid for in this batch, and by whom.
@@ -152,16 +159,22 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
 }
 
 /// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and rate.
+///
+/// Hardly any two tasks cost the same, so they share an event at their mean rate.
 pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
-    let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>)> = BTreeMap::new();
+    let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
-        let (results, partners) = groups.entry((unpaid.job, provider, unpaid.purpose, unpaid.rate)).or_default();
+        let fixed_rate = d.world.jobs[unpaid.job].tasks.is_none().then_some(unpaid.rate);
+        let (results, partners, metered) =
+            groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
         partners.extend(&unpaid.partners);
+        *metered = metered.saturating_add(unpaid.rate.num);
     }
-    for ((job, provider, purpose, mut rate), (results, partners)) in groups {
+    for ((job, provider, purpose, fixed_rate), (results, partners, metered)) in groups {
         let count = results.iter().map(|paid| paid.shards.count()).sum();
+        let mut rate = fixed_rate.unwrap_or(Rate { num: metered, den: count });
         if purpose != Purpose::Result {
             share_shortfall(d, job, rate, count, partners);
             rate = d.world.ledger.affordable_rate(&d.world.jobs[job], rate, count);

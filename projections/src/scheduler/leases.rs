@@ -17,9 +17,12 @@ pub struct Grant {
     pub job: JobId,
     pub attempt: AttemptNumber,
     pub role: Role,
+    /// Whether the job's shards are tasks.
+    pub(super) are_tasks: bool,
     /// The number of leases that the agent held right after the assignment.
     pub held: u32,
-    /// What each lease reserves on the agent. Nothing if the shards were prefetched.
+    /// What each lease reserves on the agent. Nothing if the shards were prefetched, unless they are tasks that
+    /// have turned out to be long.
     pub reserved: Resources,
     /// The expected time from assignment to result.
     pub expected: DurationMs,
@@ -29,6 +32,8 @@ pub struct Grant {
     pub(super) renew_at: Deadline,
     /// The end of the attempt's allowance, beyond which the leases are not renewed.
     pub limit: Deadline,
+    /// The event that withdrew the consent to these tasks, which are about to be revoked.
+    pub withdrawn: Option<EventIndex>,
     pub shards: Runs,
 }
 
@@ -36,6 +41,21 @@ impl Grant {
     pub fn leases(&self) -> impl Iterator<Item = LeaseId> + '_ {
         self.shards.iter().map(|shard| LeaseId { job: self.job, shard, attempt: self.attempt })
     }
+}
+
+/// What the scheduler removed from the lease table for one event.
+#[derive(Default)]
+pub(super) struct Released {
+    pub count: u64,
+    pub prefetched_count: u64,
+    /// The total of the other leases' reservations.
+    pub reserved: Resources,
+    pub is_work: bool,
+    pub are_tasks: bool,
+    /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
+    pub grant: (Timestamp, u32),
+    /// The same for the last grant that has no leases left.
+    pub finished_grant: Option<(Timestamp, u32)>,
 }
 
 /// All live leases.
@@ -111,7 +131,7 @@ impl Leases {
         self.held.remove(&agent);
     }
 
-    /// Lets `change` move the deadline of each of an agent's grants.
+    /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);
         for grant in grants.into_iter().flatten() {

@@ -1,11 +1,13 @@
 //! The life cycle of a lease: its grant and its end.
 
+use super::leases::Released;
 use super::terms::{Terms, halfway};
 use super::timing::Sample;
 use super::workers::Worker;
 use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Now};
-use crate::jobs::Job;
+use crate::jobs::{Job, Jobs};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -14,6 +16,8 @@ const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
 /// The same until the job has [`MEDIAN_RESULTS_MIN`] results.
 const EARLY_STRAGGLER_AFTER: (u64, u64) = (4, 5_000);
 const MEDIAN_RESULTS_MIN: u64 = 8;
+/// Prefetched tasks that take this long are renewed early, which is how the hub learns that they occupy their cores.
+const PREFETCHED_TASK_RENEWAL: DurationMs = DurationMs(2_000);
 
 /// Leases of one agent, job and attempt that ended together.
 #[derive(Clone, Copy, Debug)]
@@ -34,19 +38,6 @@ pub(crate) struct Acceptance {
     pub accepted_in_batch: u64,
     /// Whether the agent's speed may serve as the reference for its class.
     pub is_reference: bool,
-}
-
-/// What [`Scheduler::release`] removed from the lease table.
-#[derive(Default)]
-struct Released {
-    count: u64,
-    prefetched_count: u64,
-    reserved: Resources,
-    is_work: bool,
-    /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
-    grant: (Timestamp, u32),
-    /// The same for the last grant that has no leases left.
-    finished_grant: Option<(Timestamp, u32)>,
 }
 
 impl Scheduler {
@@ -97,19 +88,26 @@ impl Scheduler {
             because(grant.assigned);
         }
 
-        self.workers.update(e.agent, |worker| worker.take_leases(e.job, count, reserved));
+        let are_tasks = job.tasks.is_some();
+        self.workers.update(e.agent, |worker| worker.take_leases(e.job, count, reserved, are_tasks));
+        let renew_at = match are_tasks && reserved == Resources::NONE {
+            true => cluster.deadline(now.at.after(PREFETCHED_TASK_RENEWAL)),
+            false => halfway(cluster, now.at, terms.first_term()),
+        };
         let grant = Grant {
             assigned: now.index,
             assigned_at: now.at,
             job: e.job,
             attempt: e.attempt,
             role: e.role,
+            are_tasks,
             held: self.workers[e.agent].leases,
             reserved,
             expected: terms.expected,
             deadline: cluster.deadline(e.deadline),
-            renew_at: halfway(cluster, now.at, terms.first_term()),
+            renew_at,
             limit: cluster.deadline(now.at.after(terms.allowance)),
+            withdrawn: None,
             shards: e.shards.clone(),
         };
         self.leases.add(e.agent, grant);
@@ -118,6 +116,22 @@ impl Scheduler {
         }
         self.locality.record_assignment(e.job, e.agent, self.workers.region_of(e.agent), count);
         is_first
+    }
+
+    /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
+    /// assigned to wait behind them. This can exceed the agent's capacity, until it hands back those that have not started.
+    pub(crate) fn reserve_prefetched_tasks(&mut self, agent: AgentId, jobs: &Jobs) {
+        let mut reservations = BTreeMap::new();
+        for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
+            let Some(work) = self.work.get(&grant.job) else { continue };
+            let each = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
+            self.workers.update(agent, |worker| worker.reserve(grant.shards.count(), each));
+            reservations.insert(grant.assigned, each);
+        }
+        if !reservations.is_empty() {
+            self.leases
+                .retime(agent, |grant| grant.reserved = *reservations.get(&grant.assigned).unwrap_or(&grant.reserved));
+        }
     }
 
     /// Returns the newest attempt at a shard whose grant has been watched.
@@ -131,7 +145,7 @@ impl Scheduler {
     }
 
     /// Watches the grants of a job that has no unassigned shards left: all of them, or just the newest one of `only`.
-    pub(super) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
+    pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
         if !job.allows_speculation || self.work(id).is_none_or(|work| work.is_paused || !work.unassigned.is_empty()) {
             return;
         }
@@ -147,6 +161,13 @@ impl Scheduler {
 
     /// Returns the time from which other agents get a grant's shards as well.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Timestamp {
+        if let Some(tasks) = job.tasks {
+            // Until some tasks have finished, nothing but the time limit says what is slow.
+            let (factor, min_ms) = STRAGGLER_AFTER;
+            let usual_ms = job.task_times.typical().0.max(job.turnaround_ms());
+            let ms = if job.task_times.are_known() { usual_ms * factor } else { tasks.time_limit.0 / 2 };
+            return grant.assigned_at.after(DurationMs(ms.max(min_ms)));
+        }
         let worker = &self.workers[agent];
         let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
         let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
@@ -170,7 +191,7 @@ impl Scheduler {
             released.count += count;
             released.prefetched_count += if grant.reserved == Resources::NONE { count } else { 0 };
             released.reserved = released.reserved.plus(grant.reserved.times(count));
-            released.is_work = grant.role.is_work();
+            (released.is_work, released.are_tasks) = (grant.role.is_work(), grant.are_tasks);
             // A shard with a reservation does not wait for the others.
             released.grant = (grant.assigned_at, if grant.reserved == Resources::NONE { grant.held } else { 1 });
             granted_by(grant.assigned);
@@ -190,7 +211,7 @@ impl Scheduler {
     fn free(&mut self, end: LeaseEnd<'_>, released: &Released, record: impl FnOnce(&mut Worker)) {
         self.workers.update(end.agent, |worker| {
             record(worker);
-            worker.release(released.count, released.prefetched_count, released.reserved, end.freed_by);
+            worker.release(released, end.freed_by);
         });
     }
 
@@ -246,7 +267,7 @@ impl Scheduler {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
         let slots = self.workers[end.agent].slots()?;
         Some(Sample { turnaround_ms: now.at.since(assigned_at).0, held, slots, shard_cost_ns })
-            .filter(Sample::is_useful)
+            .filter(|sample| sample.is_useful() && job.tasks.is_none())
     }
 
     /// Ends leases without a result, and reports the events that granted them.

@@ -2,8 +2,12 @@
 //!
 //! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
 //! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
-//! at stragglers. [`tasks`] has what is specific to jobs with tasks.
+//! at stragglers. [`classes`] and [`consent`] decide which agents can and may run a shard.
+//! [`tasks`] has what is specific to jobs with tasks.
 
+mod classes;
+mod conditions;
+mod consent;
 mod fair_share;
 mod leases;
 mod leasing;
@@ -14,13 +18,16 @@ mod terms;
 mod timing;
 mod workers;
 
+pub use classes::AgentClass;
+pub(crate) use conditions::{Condition, Test};
+pub use consent::Refusal;
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
 pub(crate) use tasks::{Rerun, TaskHistory};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
-pub use workers::{AgentClass, Worker, Workers};
+pub use workers::{Worker, Workers};
 
 use crate::collections::{CowMap, Interner, ShardSet};
 use crate::demand::{Demand, Sharing};
@@ -126,6 +133,7 @@ pub struct JobWork {
     /// The number of the demand of the job's next shard. Jobs with the same shape compete for the same agents.
     pub shape: u32,
     pub priority: u8,
+    /// Whether the job gets no new leases, because it is paused or starved of credits.
     pub is_paused: bool,
     /// Whether so many of its tasks are requeued that no new ones start.
     pub(crate) is_backlogged: bool,
@@ -314,7 +322,7 @@ impl Scheduler {
     }
 
     /// Moves a job to the queue for the demand of its next unassigned shard, if it is in another.
-    fn reshape(&mut self, id: JobId, job: &Job) {
+    pub(crate) fn reshape(&mut self, id: JobId, job: &Job) {
         let work = self.work.get_mut(&id).expect("the job is open and admitted");
         let next = work.unassigned.first().map(|run| job.demand(run.next));
         let Some(demand) = next.filter(|demand| self.shapes[work.shape] != **demand) else { return };
@@ -362,7 +370,7 @@ impl Scheduler {
             match e.reason {
                 // A lost agent may have the shard again when it returns.
                 RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
-                RequeueReason::OutOfMemory => {}
+                RequeueReason::OutOfMemory | RequeueReason::HandedBack => {}
                 _ => remember(&mut retry.avoid, agent),
             }
             if e.reason == RequeueReason::Crashed {
@@ -394,10 +402,10 @@ impl Scheduler {
         work.accepted.insert_all(shards);
     }
 
-    /// Adopts a job's priority and whether it is paused. A paused job keeps its leases and gets no new ones.
+    /// Adopts a job's priority and whether it is paused or starved. Such a job keeps its leases and gets no new ones.
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &crate::cluster::Cluster) {
         let Some(work) = self.work.get_mut(&id) else { return };
-        let is_paused = job.paused.is_some();
+        let is_paused = job.paused.is_some() || job.is_starved;
         work.priority = job.submitted.priority;
         if core::mem::replace(&mut work.is_paused, is_paused) == is_paused {
             return;
@@ -446,6 +454,8 @@ impl Scheduler {
 
 /// Returns whether an attempt that ended for this reason does not count against the shard's limit of attempts.
 pub(crate) fn is_excused(reason: RequeueReason) -> bool {
-    matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull)
-        || reason.follows_failed_task()
+    matches!(
+        reason,
+        RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull | RequeueReason::HandedBack
+    ) || reason.follows_failed_task()
 }

@@ -21,6 +21,8 @@ pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
 const ALLOWANCE_FACTOR: u64 = 16;
 const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
+/// A task gets this long on top of its time limit, for its downloads and uploads.
+const TASK_TRANSFERS_MS: u64 = 600_000;
 /// Spot checks get less, because the job is waiting for them and there are no speculative attempts at them.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
@@ -90,12 +92,21 @@ impl Scheduler {
         // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
         // its own spot checks until they expire.
         let assumed_ms = |job: &Job, shard: ShardIndex| {
+            if job.tasks.is_some() {
+                return job.task_times.typical().0;
+            }
             let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
             self.expected_ns(job, agent, cost_ns).max(cost_ns) / 1_000_000
         };
         let job = &jobs[id];
         let shard_ms = assumed_ms(job, shards.0[0].first);
         let expected_ms = job.turnaround_ms().max(shard_ms);
+        if let Some(tasks) = job.tasks {
+            // The agent enforces the time limit, so an attempt that overruns was held up by something else.
+            let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS.1);
+            let allowance = DurationMs(tasks.time_limit.0.saturating_add(transfers_ms));
+            return Terms { expected: DurationMs(expected_ms), allowance };
+        }
         let allowance_ms = if role.is_work() {
             expected_ms
                 .saturating_mul(ALLOWANCE_FACTOR)

@@ -1,12 +1,13 @@
 //! Agents as the scheduler sees them: their class, their reservations, their window of prefetched shards, and their rank
 //! among those with room.
 
+use super::AgentClass;
+use super::leases::Released;
 use crate::collections::{CowMap, Interner};
 use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
 use alloc::collections::BTreeSet;
-use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::Index;
 use forge_event::*;
@@ -31,55 +32,6 @@ const HUB_BOUND_WINDOW_MIN: u32 = 16;
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
 const SLOW_PERCENT: u32 = 200;
-
-/// Agents with the same capabilities, with memory rounded down to a power of two.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
-pub struct AgentClass {
-    pub cpu_class: String,
-    pub gpu: Option<String>,
-    pub region: String,
-    pub software: Vec<String>,
-    pub kinds: Vec<String>,
-    /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
-    pub mem_log2: u8,
-}
-
-impl AgentClass {
-    fn of(capabilities: &Capabilities) -> AgentClass {
-        let Capabilities { cpu_class, gpu, mem_bytes, region, software, kinds, .. } = capabilities.clone();
-        AgentClass { cpu_class, gpu, region, software, kinds, mem_log2: mem_bytes.checked_ilog2().unwrap_or(0) as u8 }
-    }
-
-    fn without_gpus(&self, taken: u32) -> AgentClass {
-        let free = self.gpu.as_deref().map(Gpus::of).filter(|own| own.count > taken);
-        AgentClass { gpu: free.map(|own| Gpus { count: own.count - taken, ..own }.to_string()), ..self.clone() }
-    }
-
-    /// Returns whether agents of this class can meet a demand, if they are large enough.
-    fn meets(&self, demand: &Demand) -> bool {
-        self.meets_with_gpus(demand, u32::MAX)
-    }
-
-    /// The same if at most `gpus_max` of the GPUs are demanded.
-    fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpus_max: u32) -> bool {
-        let has_gpus = |needed: Gpus<'_>| {
-            let needed = Gpus { count: needed.count.min(gpus_max), ..needed };
-            self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&needed))
-        };
-        required.cpu_class.as_ref().is_none_or(|needed| runs_on(needed, &self.cpu_class))
-            && required.gpu.as_deref().map(Gpus::of).is_none_or(has_gpus)
-            && (self.kinds.is_empty() || kind.as_ref().is_none_or(|kind| self.kinds.contains(kind)))
-            && (required.regions.is_empty() || required.regions.contains(&self.region))
-            && required.software.iter().all(|name| self.software.contains(name))
-            && u32::from(self.mem_log2) >= required.mem_bytes_min.checked_ilog2().unwrap_or(0)
-    }
-}
-
-/// Returns whether code for one CPU class runs on another. The x86 classes are ordered; any other matches only itself.
-fn runs_on(required: &str, offered: &str) -> bool {
-    let level = |name: &str| ["sse2", "avx2", "avx512"].iter().position(|class| *class == name);
-    level(required).zip(level(offered)).map_or(required == offered, |(required, offered)| required <= offered)
-}
 
 /// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
 pub(super) type Rank = (u8, u32, AgentId);
@@ -115,8 +67,14 @@ pub struct Worker {
     is_draining: bool,
     /// The number of its leases that reserve nothing.
     prefetched: u32,
-    /// The cap on `leases` that its trust level imposes.
+    /// The number of its leases that are for tasks.
+    task_leases: u32,
+    /// The cap that its trust level imposes on the other leases. Tasks are never checked, so they could not lift it.
     lease_limit: u32,
+    /// Whether it is quarantined or removed, and therefore gets no tasks.
+    pub(super) is_suspect: bool,
+    /// Whether its owner allows any project's commands.
+    offers_commands: bool,
     /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
     turnaround_16ms: u32,
     /// Its key in `Workers::ready`, while it has room.
@@ -126,14 +84,27 @@ pub struct Worker {
 impl Worker {
     /// Returns the number of short, small shards that the agent can be given now.
     pub fn free_leases(&self) -> u32 {
-        self.prefetch_room(self.free().cores)
+        self.prefetch_room(self.free().cores).min(self.lease_room(self.takes_tasks()))
+    }
+
+    fn takes_tasks(&self) -> bool {
+        self.offers_commands && !self.is_suspect
+    }
+
+    /// Returns how many more leases its trust level allows, for tasks or for other shards.
+    pub(crate) fn lease_room(&self, is_for_tasks: bool) -> u32 {
+        match is_for_tasks {
+            true if self.takes_tasks() => u32::MAX,
+            true => 0,
+            false => self.lease_limit.saturating_sub(self.leases - self.task_leases),
+        }
     }
 
     /// Returns how many more shards may be prefetched if `running` of them can run at a time.
     fn prefetch_room(&self, running: u32) -> u32 {
         let Some(slots) = self.slots().filter(|_| !self.is_draining) else { return 0 };
         let window = (self.window * running).div_ceil(slots);
-        window.saturating_sub(self.prefetched).min(self.lease_limit.saturating_sub(self.leases))
+        window.saturating_sub(self.prefetched)
     }
 
     /// Returns the resources that are not reserved.
@@ -153,11 +124,12 @@ impl Worker {
 
     /// Returns the number of shards with this demand that the agent can be given now.
     pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
-        match self.reservation_for(demand) {
+        let room = match self.reservation_for(demand) {
             Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
             _ if self.free_leases() == 0 => 0,
-            each => self.free().count_of(each).min(self.lease_limit - self.leases),
-        }
+            each => self.free().count_of(each),
+        };
+        room.min(self.lease_room(demand.consent.is_some()))
     }
 
     /// Returns whether a shard could start without waiting for one that has a reservation.
@@ -209,16 +181,24 @@ impl Worker {
     }
 
     /// Adds leases that reserve `each`.
-    pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources) {
+    pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources, are_tasks: bool) {
         self.jobs = Some(self.jobs.map_or((job, job), |(oldest, newest)| (oldest.min(job), newest.max(job))));
         self.leases += count as u32;
+        self.task_leases += if are_tasks { count as u32 } else { 0 };
         self.prefetched += if each == Resources::NONE { count as u32 } else { 0 };
         self.reserved = self.reserved.plus(each.times(count));
     }
 
-    /// Removes leases, of which `prefetched_count` reserved nothing and the others `reserved` in total.
-    pub(super) fn release(&mut self, count: u64, prefetched_count: u64, reserved: Resources, freed_by: EventIndex) {
+    /// Lets `count` prefetched leases reserve `each` from now on.
+    pub(super) fn reserve(&mut self, count: u64, each: Resources) {
+        self.prefetched -= count as u32;
+        self.reserved = self.reserved.plus(each.times(count));
+    }
+
+    pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
+        let Released { count, prefetched_count, reserved, are_tasks, .. } = *released;
         self.leases -= count as u32;
+        self.task_leases -= if are_tasks { count as u32 } else { 0 };
         self.prefetched -= prefetched_count as u32;
         self.reserved = self.reserved.minus(reserved);
         self.freed_by = freed_by;
@@ -273,9 +253,11 @@ pub struct Workers {
     ready_counts: Vec<u32>,
     /// Disconnected agents that still hold leases.
     in_grace: CowMap<AgentId, ()>,
+    /// The providers that each project allows to run its tasks.
+    pub(super) allowed_providers: CowMap<(ProjectId, ProviderId), ()>,
 }
 
-impl_root!(Workers { workers, provider_classes, ready, in_grace; classes, ready_counts });
+impl_root!(Workers { workers, provider_classes, ready, in_grace, allowed_providers; classes, ready_counts });
 
 impl Index<AgentId> for Workers {
     type Output = Worker;
@@ -306,23 +288,14 @@ impl Workers {
         self[id].capacity.covers(demand.resources())
             && !demand.excludes(id)
             && self.class_of(id).is_some_and(|class| class.meets(demand))
+            && self.refusal(id, demand).is_none()
     }
 
     /// Returns whether [`Workers::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
-        self.classes().any(|class| class.meets(demand))
-            && (demand.resources() == Resources::one_core(0) || self.workers.keys().any(|id| self.meets(*id, demand)))
-    }
-
-    /// Returns the most of each resource that any one agent declared in its current or last session.
-    pub(crate) fn capacity_max(&self) -> Resources {
-        let capacities = self.workers.keys().map(|id| self[*id].capacity);
-        capacities.fold(Resources::default(), |most, capacity| Resources {
-            cores: most.cores.max(capacity.cores),
-            memory_bytes: most.memory_bytes.max(capacity.memory_bytes),
-            gpus: most.gpus.max(capacity.gpus),
-            scratch_bytes: most.scratch_bytes.max(capacity.scratch_bytes),
-        })
+        let is_up_to_the_class = demand.resources() == Resources::one_core(0) && demand.consent.is_none();
+        self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
+            && (is_up_to_the_class || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
 
     pub(crate) fn any_ready(&self) -> bool {
@@ -331,10 +304,14 @@ impl Workers {
 
     /// Returns the number of agents with room whose class meets a demand.
     pub(crate) fn ready_count(&self, demand: &Demand) -> u64 {
-        self.ready_classes(|class| class.meets(demand)).map(|class| u64::from(self.ready_counts[class as usize])).sum()
+        self.ready_classes(demand, u32::MAX).map(|class| u64::from(self.ready_counts[class as usize])).sum()
     }
 
-    fn ready_classes(&self, matches: impl Fn(&AgentClass) -> bool) -> impl Iterator<Item = u32> {
+    /// Returns the classes that have agents with room, and that meet a demand if it is for at most `gpus_max` GPUs.
+    fn ready_classes(&self, demand: &Demand, gpus_max: u32) -> impl Iterator<Item = u32> {
+        let matches = move |class: &AgentClass| {
+            class.meets_with_gpus(demand, gpus_max) && self.class_refusal(class, demand).is_none()
+        };
         let ready = self.classes.iter().filter(|(number, _)| self.ready_counts[*number as usize] > 0);
         ready.filter(move |(_, class)| matches(class)).map(|(number, _)| number)
     }
@@ -342,7 +319,7 @@ impl Workers {
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
         let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !demand.excludes(*id) && is_eligible(*id);
-        self.ready_classes(|class| class.meets(demand))
+        self.ready_classes(demand, u32::MAX)
             .filter_map(|class| self.ready.of(class).map(|(rank, ())| *rank).find(fits))
             .collect()
     }
@@ -357,8 +334,9 @@ impl Workers {
         mut count: u64,
         is_eligible: impl Fn(AgentId) -> bool,
     ) {
-        let classes = self.ready_classes(|class| class.meets_with_gpus(demand, 1));
+        let classes = self.ready_classes(demand, 1);
         let seen = classes.flat_map(|class| self.ready.of(class).take(WITHHELD_SEEN_MAX)).map(|((.., id), ())| *id);
+        let seen = seen.filter(|id| self[*id].lease_room(demand.consent.is_some()) > 0);
         let mut agents: Vec<AgentId> =
             seen.filter(|id| !withheld.contains(id) && self.meets(*id, demand) && is_eligible(*id)).collect();
         agents.sort_unstable_by_key(|id| (self[*id].reserved, *id));
@@ -393,7 +371,8 @@ impl Workers {
 
     /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
-        let (Worker { provider, class: old, .. }, new) = (&self[e.agent], AgentClass::of(&e.capabilities));
+        let Worker { provider, class: old, .. } = &self[e.agent];
+        let new = AgentClass::of(&e.capabilities, *provider);
         let remaining = self.provider_classes.of(*provider).filter(|(class, n)| (Some(**class), **n) != (*old, 1));
         let other_count = remaining.filter(|(class, _)| self.classes[**class] != new).count();
         ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
@@ -414,15 +393,16 @@ impl Workers {
 
     pub(super) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
         self.disconnect(e.agent);
-        let class = self.classes.acquire(AgentClass::of(&e.capabilities));
+        let provider = self[e.agent].provider;
+        let class = self.classes.acquire(AgentClass::of(&e.capabilities, provider));
         self.ready_counts.resize(self.classes.len() as usize, 0);
         self.leave_class(e.agent);
-        let provider = self[e.agent].provider;
         *self.provider_classes.get_or_default((provider, class)) += 1;
         self.update(e.agent, |worker| {
             (worker.class, worker.is_connected, worker.is_draining, worker.freed_by) =
                 (Some(class), true, false, index);
             worker.capacity = e.capabilities.resources(e.slots);
+            worker.offers_commands = !e.capabilities.commands.projects.is_empty();
             worker.window = worker.window.max(worker.window_min());
         });
     }
@@ -447,8 +427,12 @@ impl Workers {
         });
     }
 
-    pub(crate) fn set_lease_limit(&mut self, id: AgentId, limit: u32) {
-        self.update(id, |worker| (worker.lease_limit, worker.window) = (limit, worker.window.max(worker.window_min())));
+    /// Adopts what follows from an agent's trust level.
+    pub(crate) fn set_trust(&mut self, id: AgentId, lease_limit: u32, is_suspect: bool) {
+        self.update(id, |worker| {
+            (worker.lease_limit, worker.is_suspect) = (lease_limit, is_suspect);
+            worker.window = worker.window.max(worker.window_min());
+        });
     }
 
     /// Changes a worker, and keeps the indexes in step.
@@ -458,7 +442,8 @@ impl Workers {
         let (was_in_grace, old_ready, old_class, old_gpus) =
             (is_in_grace(worker), worker.ready, worker.class, worker.reserved.gpus);
         change(worker);
-        worker.window = worker.window.min(worker.lease_limit).min(worker.window_max());
+        let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
+        worker.window = worker.window.min(lease_limit).min(worker.window_max());
         if is_in_grace(worker) != was_in_grace {
             self.in_grace.set_member(id, !was_in_grace);
         }

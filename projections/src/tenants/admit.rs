@@ -15,7 +15,9 @@ impl Tenants {
             Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
             // It also deletes what has expired.
             Event::BlobDeleted(_) | Event::JobDeleted(_) if fact.origin.is_none() => None,
-            Event::ProjectRetentionSet(_) if self.key_of(fact).is_some_and(|key| key.has(Scope::ClusterAdmin)) => {
+            Event::ProjectRetentionSet(_) | Event::ProjectConsentSet(_)
+                if self.key_of(fact).is_some_and(|key| key.has(Scope::ClusterAdmin)) =>
+            {
                 Some(Scope::ClusterAdmin)
             }
             event => event.scope(),

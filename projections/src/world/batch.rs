@@ -52,7 +52,7 @@ pub(crate) struct UnpaidResults {
     pub job: JobId,
     pub results: PaidResults,
     pub purpose: Purpose,
-    /// The charge per result.
+    /// The charge per result. For tasks, it is their total over their number.
     pub rate: Rate,
     /// For spot checks and reruns, the agents that were paid for the same work, with at most one entry per result.
     pub partners: Vec<AgentId>,
@@ -103,6 +103,8 @@ pub(crate) struct BatchContext {
 
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
+    /// Admitted jobs with tasks whose escrow may have to be adjusted.
+    pub metered: BTreeSet<JobId>,
     /// Jobs that have to retire without leaving a record, with their `job.deleted` events.
     pub deleted: BTreeMap<JobId, EventIndex>,
     pub cancel_requests: VecDeque<(EventIndex, JobCancelRequested)>,

@@ -1,9 +1,9 @@
 //! Queries that need several subsystems.
 
 use super::World;
-use crate::adapter::Adapters;
+use crate::adapter::{Adapters, TaskPolicy};
 use crate::agents::AgentState;
-use crate::demand::Demand;
+use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::BoundStage;
 use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
@@ -72,6 +72,7 @@ impl World {
             Event::BlobDeleted(e) => Some(e.project),
             Event::JobDeleted(e) => Some(e.project),
             Event::ProjectRetentionSet(e) => Some(e.project),
+            Event::ProjectConsentSet(e) => Some(e.project),
             Event::ProjectDeleted(e) => Some(e.project),
             other => Some(self.jobs.get(job_of(index, other)?)?.project()),
         }
@@ -116,6 +117,16 @@ impl World {
             Some(_) if self.scheduler.workers()[id].leases > 0 => AgentState::Busy,
             Some(_) => AgentState::Ready,
         }
+    }
+
+    /// Returns what is known about a job's shards before any are planned. `tasks` comes from its adapter's policy.
+    pub fn demand_of(&self, job: &JobSubmitted, tasks: Option<TaskPolicy>) -> Demand {
+        let consent = tasks.map(|tasks| ConsentNeeded {
+            project: job.project,
+            project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
+            network: tasks.network,
+        });
+        Demand { consent, ..Demand::of_job(job) }
     }
 
     /// Returns the connected agents that meet a demand.

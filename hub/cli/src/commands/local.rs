@@ -8,7 +8,7 @@ use crate::contexts::{Context, Contexts};
 use crate::fail::{AUTH, CONFLICT, Failure, OTHER, UNAVAILABLE};
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{InitFlags, RunFlags};
-use crate::local::{agent, demo, hub, ready, signal};
+use crate::local::{agent, demo, hub, signal};
 use crate::logging::init_logging;
 use crate::output::{self, Column, column, field};
 use clap::Subcommand;
@@ -145,6 +145,8 @@ pub enum AgentVerb {
         /// Accept only jobs of this kind (repeatable) [default: all]
         #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::BUILT_IN.map(|(kind, _)| kind))]
         kinds: Vec<String>,
+        #[command(flatten)]
+        commands: agent::Commands,
         /// Region to advertise, e.g. eu
         #[arg(long)]
         region: Option<String>,
@@ -217,7 +219,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
         if output.is_json() {
             output::json(ready);
         } else {
-            banner(ready, options.agents);
+            ready.print_banner(options.agents);
             if global.context.is_none() && context_name != DEV_CONTEXT {
                 output::err(&format!(
                     " Context \"{DEV_CONTEXT}\" belongs to another hub; switch back with `forge context use {DEV_CONTEXT}`"
@@ -263,19 +265,6 @@ async fn is_taken(contexts: &Contexts, name: &str) -> bool {
     let Ok(client) = Client::new(name.into(), context.clone(), &Global::default()) else { return false };
     client.set_timeout(Some(DEV_TIMEOUT));
     client.send(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
-}
-
-fn banner(ready: &ready::Ready, agents: usize) {
-    output::err(&format!(" Forge Hub {}   (data in {}; press Ctrl-C to stop)", env!("CARGO_PKG_VERSION"), ready.data));
-    for (url, agents_address) in ready.urls.iter().zip(&ready.agents) {
-        output::err(&format!("  ✓ hub        REST {url}   agents {agents_address}/udp"));
-    }
-    output::err(&format!("  ✓ agents     {agents} ready"));
-    output::err(&format!("  ✓ project    demo (1,000,000 credits); API key saved to context \"{}\"", ready.context));
-    if let Some(link) = &ready.dashboard {
-        output::err(&format!("  ✓ dashboard  {link} (one-time login link)"));
-    }
-    output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
 }
 
 pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
@@ -403,7 +392,21 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
-        AgentVerb::Run { data, lifecycle, hub, hostname, slots, memory, disk, kinds, region, gpu, software, lie } => {
+        AgentVerb::Run {
+            data,
+            lifecycle,
+            hub,
+            hostname,
+            slots,
+            memory,
+            disk,
+            kinds,
+            commands,
+            region,
+            gpu,
+            software,
+            lie,
+        } => {
             let options = lifecycle.options(data.as_deref())?;
             let runtime = Runtime::new().map_err(anyhow::Error::from)?;
             let stop_requests = runtime.block_on(async { agent::stop_requests() }).map_err(anyhow::Error::from)?;
@@ -417,7 +420,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             config.slots = slots.unwrap_or(config.slots);
             config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
             config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
-            config.kinds = kinds;
+            (config.kinds, config.commands) = (kinds, commands.consent()?);
             config.region = region.unwrap_or_default();
             config.gpu = gpu.or_else(forge_agent::capabilities::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
             config.software = software;

@@ -11,7 +11,8 @@ use forge_api::text::duration;
 const COLUMNS: &[Column<Plan>] = &[
     field!("plan", digest),
     column("shards", |plan| {
-        format!("{}, about {} each", plan.shards.count, span((plan.shards.est_seconds.p50 * 1e3) as u64))
+        let bound = if plan.shards.est_basis == EstimateBasis::TimeLimit { "at most" } else { "about" };
+        format!("{}, {bound} {} each", plan.shards.count, span((plan.shards.est_seconds.p50 * 1e3) as u64))
     }),
     column("cost", |plan| plan.credits.to_string()),
     column("duration", estimated_duration),

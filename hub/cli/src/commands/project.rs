@@ -1,7 +1,7 @@
 //! `forge project …`
 
 use super::{CommandResult, Session};
-use crate::client::Request;
+use crate::client::{Client, Request};
 use crate::fail::Failure;
 use crate::ids;
 use crate::output::{self, Column, NONE, column, field, text, wide};
@@ -11,6 +11,7 @@ use forge_api::ledger::Transfer;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::bytes;
 use forge_api::requests::{CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
+use reqwest::Method;
 use serde::Serialize;
 
 #[derive(Subcommand)]
@@ -67,6 +68,17 @@ pub enum Verb {
         /// New period, e.g. 30d or 12h, or `none`; anything older is deleted at once
         period: Option<String>,
     },
+    /// Allow a provider's agents to run a project's commands
+    #[command(after_help = "\
+The provider can then read the programs and inputs of `forge run`, and their results are not verified. The owner of each
+agent has to agree too, with `forge agent run --allow-commands PROJECT`.
+
+Examples:
+  forge project allow ocean v12")]
+    Allow(Consent),
+    /// Stop a provider's agents from running a project's commands; tasks that they hold are requeued
+    #[command(after_help = "Examples:\n  forge project disallow ocean v12")]
+    Disallow(Consent),
     /// Delete a project with its jobs, blobs, API keys and remaining credits
     Delete {
         /// Project ID or full name
@@ -94,6 +106,21 @@ pub enum Verb {
         #[arg(long)]
         reference: Option<String>,
     },
+}
+
+#[derive(Args)]
+pub struct Consent {
+    /// Project ID or name
+    id: String,
+    /// Provider ID, or its name if your API key can list providers
+    provider: String,
+}
+
+impl Consent {
+    async fn path(&self, client: &Client) -> Result<String, Failure> {
+        let project = ids::PROJECT.find(client, &self.id).await?;
+        Ok(format!("/v1/projects/{project}/providers/{}", ids::PROVIDER.find(client, &self.provider).await?))
+    }
 }
 
 #[derive(Args, Default, PartialEq)]
@@ -166,6 +193,7 @@ const PROJECT: &[Column<Project>] = &[
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
     column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
+    field!("PROVIDERS", allowed_providers),
     wide(column("MEMORY USED", |project| bytes(project.vmem.used_bytes))),
 ];
 
@@ -221,6 +249,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print(Request::patch(path, &ProjectChangeRequest { name, weight }), PROJECT).await
         }
         Verb::Retention { id, period } => super::deletion::retention(session, &id, period).await,
+        Verb::Allow(consent) => {
+            let request = Request { method: Method::PUT, ..Request::get(consent.path(client).await?) };
+            session.print(request, PROJECT).await
+        }
+        Verb::Disallow(consent) => session.print(Request::delete(consent.path(client).await?), PROJECT).await,
         Verb::Delete { id } => super::deletion::project(session, &id).await,
         Verb::Quota { id, changes } => {
             let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, &id).await?);

@@ -108,7 +108,9 @@ impl Submit {
     /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
     pub fn fixes(&self, problem: &Problem) -> Vec<String> {
         if problem.code == Code::Unschedulable {
-            return vec!["pass `--allow-wait` to wait for a matching agent".into()];
+            // The hub's second suggestion names a JSON field.
+            let wait = "pass `--allow-wait` to wait for a matching agent".into();
+            return problem.fix.first().cloned().into_iter().chain([wait]).collect();
         }
         let kind = self.kind.as_deref().and_then(spec_arguments::describe);
         let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));

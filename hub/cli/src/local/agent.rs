@@ -4,6 +4,8 @@ use crate::fail::Failure;
 use crate::output;
 use clap::Args;
 use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored};
+use forge_event::CommandConsent;
+use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_protocol::Token;
 use futures::Stream;
 use serde_json::json;
@@ -16,6 +18,7 @@ pub const EXAMPLES: &str = "Examples:
   forge agent run --data DIR                            an agent that has enrolled
   forge agent run --data DIR --token-file FILE          enrol at the first start, and keep the identity
   forge agent run --data DIR --hub HOST:7401            the hub has a new address
+  forge agent run --data DIR --allow-commands ocean     also run the programs of project ocean
   FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
 
 SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
@@ -78,6 +81,37 @@ impl Lifecycle {
             .with_fix("pass --token, --token-file or --data; `forge agents invite` creates a token"));
         }
         Ok(RunOptions { token, idle_timeout: exit_when_idle, time_limit, drain_timeout })
+    }
+}
+
+/// Whose own programs an agent runs.
+#[derive(Args)]
+pub struct Commands {
+    /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
+    #[arg(long, value_name = "PROJECT", value_parser = project)]
+    allow_commands: Vec<String>,
+    /// Let commands use the network if their job asks for it
+    #[arg(long, requires = "allow_commands")]
+    allow_network: bool,
+    /// Run commands even if this machine cannot confine them; they can then access everything that their user can
+    #[arg(long, requires = "allow_commands")]
+    allow_unconfined: bool,
+}
+
+fn project(text: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
+    is_valid.then(|| text.into()).ok_or("expected a project's ID or name")
+}
+
+impl Commands {
+    /// # Errors
+    /// A usage error if there are too many projects.
+    pub fn consent(self) -> Result<CommandConsent, Failure> {
+        let Commands { allow_commands: projects, allow_network: network, allow_unconfined: unconfined } = self;
+        if projects.len() > WORDS_MAX {
+            return Err(Failure::usage(format!("`--allow-commands` can be given at most {WORDS_MAX} times")));
+        }
+        Ok(CommandConsent { projects, network, unconfined })
     }
 }
 

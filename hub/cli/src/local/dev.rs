@@ -4,14 +4,14 @@ use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
 use crate::fail::Failure;
 use anyhow::{Context, Result, anyhow};
-use forge_agent::{AgentConfig, AgentHandle, Fleet};
+use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
 use forge_api::project::{NewKey, Project};
 use forge_api::requests::{
     CreditsRequest, EnrolmentRequest, InviteRequest, KeyRequest, ProjectRequest, ProviderRequest,
 };
-use forge_event::Scope;
+use forge_event::{CommandConsent, Scope};
 use forge_hub::Hub;
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
@@ -40,12 +40,15 @@ pub struct DevOptions {
     /// Number of hub nodes: 1, 3 or 5
     #[arg(long, default_value_t = 1, value_parser = node_count)]
     pub nodes: usize,
-    /// Number of agents; the first is an anchor, whose results settle disputes
+    /// Number of agents; the first runs commands, and is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// Number of shards that each agent runs concurrently
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    pub slots: u32,
+    /// Cores that each agent offers [default: all for the first agent, and 1 for the others]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pub slots: Option<u32>,
+    /// Run commands even if this machine cannot confine them; they can then access everything that their user can
+    #[arg(long)]
+    pub allow_unconfined: bool,
     /// Data directory; state is kept across restarts
     #[arg(long, default_value = "./.forge-dev")]
     pub data: PathBuf,
@@ -93,7 +96,7 @@ impl Dev {
         client.get("/v1/cluster").await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
-        let agents = start_agents(options, &client).await?;
+        let agents = start_agents(options, &client, &state.project).await?;
         let ready = Ready {
             context: context.into(),
             url: nodes[0].url(),
@@ -183,7 +186,7 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     Ok(state)
 }
 
-async fn start_agents(options: &DevOptions, client: &Client) -> Result<Vec<AgentHandle>> {
+async fn start_agents(options: &DevOptions, client: &Client, project: &str) -> Result<Vec<AgentHandle>> {
     let fleet = Fleet::default();
     let mut agents = Vec::new();
     for number in 1..=options.agents {
@@ -197,7 +200,14 @@ async fn start_agents(options: &DevOptions, client: &Client) -> Result<Vec<Agent
             fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }
         let mut config = AgentConfig::new(directory);
-        config.slots = options.slots;
+        config.slots = options.slots.unwrap_or(if number == 1 { config.slots } else { 1 });
+        // One agent offers the whole machine to commands. With several, tasks would be promised the same cores and memory.
+        if number == 1 {
+            client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
+            let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
+            config.commands = CommandConsent { projects, network: true, unconfined };
+            config.gpu = forge_agent::capabilities::nvidia_gpus();
+        }
         agents.push(fleet.start(config).await?);
     }
     for agent in &agents {

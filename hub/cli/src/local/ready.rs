@@ -1,5 +1,6 @@
 //! The JSON line that a hub prints once it is ready, for the process that started it.
 
+use crate::output;
 use serde::Serialize;
 
 /// How to reach a node or a dev cluster.
@@ -30,5 +31,23 @@ pub struct Ready {
 impl Ready {
     pub fn new() -> Ready {
         Ready { ready: true, pid: std::process::id(), ..Ready::default() }
+    }
+
+    /// Tells the user of `forge dev` what is running, including this many agents.
+    pub fn print_banner(&self, agents: usize) {
+        output::err(&format!(
+            " Forge Hub {}   (data in {}; press Ctrl-C to stop)",
+            env!("CARGO_PKG_VERSION"),
+            self.data
+        ));
+        for (url, agents_address) in self.urls.iter().zip(&self.agents) {
+            output::err(&format!("  ✓ hub        REST {url}   agents {agents_address}/udp"));
+        }
+        output::err(&format!("  ✓ agents     {agents} ready"));
+        output::err(&format!("  ✓ project    demo (1,000,000 credits); API key saved to context \"{}\"", self.context));
+        if let Some(link) = &self.dashboard {
+            output::err(&format!("  ✓ dashboard  {link} (one-time login link)"));
+        }
+        output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
     }
 }

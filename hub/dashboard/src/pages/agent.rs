@@ -153,6 +153,7 @@ fn machine(agent: &Agent) -> Markup {
         .add_if_some("GPU", agent.gpu.as_ref())
         .add_if_some("Software", software)
         .add("Job kinds", agent.accepted_kinds())
+        .add("Commands", agent.accepted_commands())
         .add_if_some("Load", agent.load())
         .add_if_some("Node", agent.node.as_ref())
         .add_if_some("RTT", agent.rtt())

@@ -135,6 +135,8 @@ fn details(data: EventData) -> Option<String> {
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
+        ProjectConsentSet { provider, is_allowed: true } => format!("Provider {provider} allowed to run commands"),
+        ProjectConsentSet { provider, .. } => format!("Provider {provider} no longer allowed to run commands"),
         ProjectCreated { name, .. } => format!("Project “{name}” created"),
         ProjectChanged { name, weight } => {
             let changes =

@@ -101,6 +101,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::JobDeleted(_)
         | Event::JobInputsListed(_)
         | Event::ProjectRetentionSet(_)
+        | Event::ProjectConsentSet(_)
         | Event::ProjectDeleted(_)
         | Event::CheckpointReceived(_)
         | Event::ShardResumed(_)

@@ -27,6 +27,7 @@ mod ledger;
 mod log;
 mod payouts;
 mod plan;
+mod project_consent;
 mod project_retention;
 mod projects;
 mod providers;
@@ -95,6 +96,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(projects::create, projects::list))
         .routes(routes!(projects::show, projects::change, projects::delete))
         .routes(routes!(project_retention::show, project_retention::set))
+        .routes(routes!(project_consent::allow, project_consent::disallow))
         .routes(routes!(projects::issue))
         .routes(routes!(projects::revoke))
         .routes(routes!(projects::quota, projects::set_quota))

@@ -8,8 +8,8 @@ use crate::ingress::work;
 use crate::storage::blobs::{UNREADABLE, View};
 use axum::body::Body;
 use forge_api::plan::{
-    Capacity, DurationEstimate, EstimateBasis, Mismatch, Plan, PlannedCredits, PlannedShards, RejectedAgent,
-    Replication, SecondsEstimate,
+    Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Mismatch, Plan, PlannedCredits, PlannedShards,
+    RejectedAgent, Replication, SecondsEstimate,
 };
 use forge_api::submit::{self, JobRequest, Submission};
 use forge_api::{Code, Problem, text};
@@ -20,7 +20,8 @@ use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan as Fir
 use forge_projections::demand::Demand;
 use forge_projections::ledger::Account;
 use forge_projections::ledger::Price;
-use forge_projections::rules;
+use forge_projections::rules::{self, Obstacle};
+use forge_projections::scheduler::Refusal;
 use forge_projections::verification::ordered_checks_percent;
 
 /// Maximum number of rejected agents listed in a plan.
@@ -106,23 +107,40 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let demand = Demand::of_stage(fact, adapter.shard_resources(&fact.spec, plan), units);
+    let tasks = adapter.policy(&fact.spec).tasks;
+    let demand = world.demand_of(fact, tasks).for_stage(adapter.shard_resources(&fact.spec, plan), units);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let slots = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
     let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
-    let shard_ns = measured.unwrap_or(units);
+    let (shard_ns, est_basis) = match (tasks, measured) {
+        (Some(tasks), _) => (tasks.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
+        (None, Some(ns)) => (ns, EstimateBasis::Measured),
+        (None, None) => (units, EstimateBasis::Model),
+    };
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
-    let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
-    let cost = results + results * u128::from(ordered_checks_percent(fact.verify)) / 100;
+    let of_task = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cores, time));
+    let metered = tasks.map(|tasks| MeteredPrice {
+        per_second: of_task(DurationMs(1000)).to_string(),
+        per_attempt_max: of_task(tasks.time_limit).to_string(),
+    });
+    let fixed_price = price.filter(|_| tasks.is_none());
+    let results = fixed_price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
+    // What the job has to reserve before it can start.
+    let cost = match tasks {
+        Some(tasks) => of_task(tasks.time_limit).0,
+        None => results + results * u128::from(ordered_checks_percent(fact.verify)) / 100,
+    };
     let available = world.ledger.balance(Account::ProjectAvailable(fact.project));
-    let checks_percent = u128::from(world.verification.checks_percent(fact.verify));
+    let checks_percent = u128::from(if tasks.is_some() { 0 } else { world.verification.checks_percent(fact.verify) });
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
     if matching.is_empty() {
         warnings.push("no connected agent matches the requirements".to_string());
+        let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| tasks.is_some());
+        warnings.extend(obstacle.map(|obstacle| format!("{}; {}", obstacle.detail, obstacle.fix())));
     }
-    if measured.is_none() && !matching.is_empty() {
+    if est_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
     }
@@ -133,7 +151,14 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if let Some(limit) = limit.filter(|limit| limit.0 < cost) {
         warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
     }
-    let high = if plan.last { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
+    let high = if plan.last && tasks.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
+    let funds = limit.map_or(u128::MAX, |limit| limit.0).min(available.unsigned_abs());
+    let is_too_few =
+        |count: &u128| tasks.is_some() && (1..u128::from(plan.shard_count.min(slots.into()))).contains(count);
+    if let Some(count) = funds.checked_div(cost).filter(is_too_few) {
+        warnings
+            .push(format!("the credits let only {count} of the tasks run at once; a shorter time limit reserves less"));
+    }
     if available < cost as i128 {
         let available = text::signed_credits(available);
         warnings.push(format!(
@@ -146,15 +171,15 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         kind: fact.kind.clone(),
         shards: PlannedShards {
             count: plan.shard_count,
-            est_seconds: seconds(shard_ns),
-            est_basis: if measured.is_some() { EstimateBasis::Measured } else { EstimateBasis::Model },
+            est_seconds: seconds(shard_ns, if tasks.is_some() { 1 } else { P95_FACTOR }),
+            est_basis,
         },
         replication: Replication {
             floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
             expected_overhead: checks_percent as f64 / 100.0,
         },
-        credits: PlannedCredits { low: Credits(results).to_string(), high: high.map(|high| high.to_string()) },
-        eta: eta(plan.shard_count + checks, slots, shard_ns),
+        credits: PlannedCredits { low: Credits(results).to_string(), high: high.map(|high| high.to_string()), metered },
+        eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| tasks.is_none()),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
@@ -165,8 +190,8 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     })
 }
 
-fn seconds(ns: u64) -> SecondsEstimate {
-    SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(P95_FACTOR) as f64 / 1e9 }
+fn seconds(ns: u64, p95_factor: u64) -> SecondsEstimate {
+    SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(p95_factor) as f64 / 1e9 }
 }
 
 /// Estimates the time from submission to result, assuming one shard per slot at a time. `shards` includes spot checks.
@@ -185,7 +210,7 @@ fn rejected(world: &World, demand: &Demand, names: bool) -> Vec<RejectedAgent> {
 }
 
 /// Returns the first reason why an agent cannot run the job's shards.
-fn mismatch(world: &World, id: AgentId, Demand { kind, required, .. }: &Demand) -> Option<Mismatch> {
+fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: &Demand) -> Option<Mismatch> {
     let agent = &world.agents[id];
     let Some(session) = &agent.session else { return Some(Mismatch::Offline) };
     if session.draining {
@@ -194,7 +219,14 @@ fn mismatch(world: &World, id: AgentId, Demand { kind, required, .. }: &Demand) 
     let workers = world.scheduler.workers();
     let lacks = |part: Requirements| !workers.meets(id, &part.into());
     let none = Requirements::default;
-    if !workers.meets(id, &Demand { kind: kind.clone(), ..Demand::default() }) {
+    if let Some(refusal) = workers.refusal(id, demand) {
+        Some(match refusal {
+            Refusal::Owner => Mismatch::AgentConsent,
+            Refusal::Project => Mismatch::ProjectConsent,
+            Refusal::Network => Mismatch::Network,
+            Refusal::Quarantine => Mismatch::Quarantined,
+        })
+    } else if !workers.meets(id, &Demand { kind: kind.clone(), ..Demand::default() }) {
         Some(Mismatch::Kind)
     } else if session.slots < required.cpus {
         Some(Mismatch::Cpus)

@@ -59,7 +59,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request.respond(|world| project_body(world, number)).await
 }
 
-fn project_body(world: &World, id: ProjectId) -> Result<Project, Problem> {
+pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Problem> {
     let project = world.tenants.project(id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
     Ok(Project::of(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
 }

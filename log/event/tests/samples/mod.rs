@@ -223,6 +223,7 @@ pub fn events() -> Vec<Event> {
         BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),
         JobDeleted { project: ProjectId(3), job, ended_at: Timestamp(1_795_428_843_221) }.into(),
         JobInputsListed { job, digests: vec![digest(5), digest(6)] }.into(),
+        ProjectConsentSet { project: ProjectId(3), provider: ProviderId(12), is_allowed: true }.into(),
         ProjectRetentionSet { project: ProjectId(3), period: Some(DurationMs(86_400_000)) }.into(),
         ProjectDeleted { project: ProjectId(3), balance: Credits(2_500_000) }.into(),
         CheckpointReceived {

@@ -2,13 +2,14 @@
 //!
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
 
+use super::obstacle::check_schedulable;
 use crate::adapter::Adapters;
-use crate::demand::{Demand, size};
+use crate::demand::Demand;
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::rules::results::admit::check_inline;
 use crate::rules::tasks;
-use crate::verification::providers_needed;
+use crate::verification::{ordered_checks_percent, providers_needed};
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -67,7 +68,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     tasks::reuse::admit(world, e, adapter)?;
     check_verifiable(world, e, adapters)?;
     check_project_limits(world, e.project, adapter.accumulator_bytes_expected(&e.spec), e.allow_wait)?;
-    check_schedulable(world, e)
+    check_schedulable(world, &world.demand_of(e, adapter.policy(&e.spec).tasks), e.allow_wait)
 }
 
 fn check_label_count(count: usize) -> Admitted {
@@ -149,8 +150,11 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 /// # Errors
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
-    let is_reproducible =
-        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.policy(&e.spec).is_bit_exact());
+    let policy = adapters.adapter(&e.kind, e.adapter_version).map(|adapter| adapter.policy(&e.spec));
+    ensure(policy.is_none_or(|policy| policy.tasks.is_none()) || ordered_checks_percent(e.verify) == 0, || {
+        Rejection::out_of_range("/verify", "the results of your own program cannot be verified; omit `verify`")
+    })?;
+    let is_reproducible = policy.is_some_and(|policy| policy.is_bit_exact());
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",
@@ -223,27 +227,6 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
         ));
     }
     Ok(())
-}
-
-/// Rejects a job that no known agent could run. A cluster that knows of no agent's capabilities accepts any job.
-fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
-    let workers = world.scheduler.workers();
-    ensure(e.allow_wait || !workers.any_has_connected() || workers.any_meets(&Demand::of_job(e)), || {
-        let (need, most) = (e.requirements.resources(), workers.capacity_max());
-        let exceeds = |what: &str, need: String, most: String| {
-            format!("each shard needs {need} {what}, but no agent has more than {most}")
-        };
-        let detail = if need.cores > most.cores.max(1) {
-            exceeds("cores", need.cores.to_string(), most.cores.to_string())
-        } else if need.memory_bytes > most.memory_bytes {
-            exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))
-        } else if need.scratch_bytes > most.scratch_bytes {
-            exceeds("of scratch space", size(need.scratch_bytes), size(most.scratch_bytes))
-        } else {
-            "no agent meets the job's requirements".to_string()
-        };
-        Rejection::Unschedulable { detail }
-    })
 }
 
 /// Returns the job that a client wants to act on, if it is open. `action` describes the request in the error.

@@ -2,7 +2,6 @@
 
 use super::funding;
 use crate::adapter::{Adapters, Plan};
-use crate::demand::Demand;
 use crate::jobs::{EFFECT_TRIES_MAX, Failure, JobState, Progress, Stage};
 use crate::rules::tasks;
 use crate::world::{PendingFailure, World};
@@ -52,6 +51,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
+    let demand = world.demand_of(&job.submitted, job.tasks);
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
@@ -60,7 +60,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         discarded: false,
         accumulator_bytes: adapter.accumulator_bytes_max(spec, &plan),
         shard_cost_ns,
-        demand: Demand::of_stage(&job.submitted, adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
+        demand: demand.for_stage(adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
     };
     world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
     world.jobs.add_stage(e.job, stage);
@@ -112,7 +112,9 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     let (stages, accumulators) = (world.jobs[e.job].valid_stages(), world.aggregation.accumulators());
     let unchecked: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
-    world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
+    // Tasks are never recalled.
+    let unchecked = unchecked.into_iter().filter(|_| world.jobs[e.job].tasks.is_none()).collect();
+    world.jobs.set_result(e, unchecked, world.batch.index);
     world.batch.reduced.push(e.job);
 }
 

@@ -1,5 +1,6 @@
 //! What a stage costs, and whether its project can afford the credits and the accumulator memory.
 
+use super::escrow::Escrow;
 use crate::adapter::Adapters;
 use crate::jobs::{Failure, Job};
 use crate::verification::ordered_checks_percent;
@@ -21,13 +22,19 @@ pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
     Some(Credits(stage_price(world, id)?.0.saturating_sub(world.ledger.prepaid(id).unwrap_or_default().0)))
 }
 
-/// Returns the credits to reserve for a job's current stage.
+/// Returns the credits to reserve for a job's current stage, or for its next task.
 ///
 /// # Errors
 /// Why the stage cannot be funded now.
 pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
     let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
+    if let Some(escrow) = Escrow::of(world, id) {
+        if job.hold.is_none() {
+            check_accumulator_quota(world, job)?;
+        }
+        return escrow.top_up_for_one();
+    }
     let (price, cost) = stage_price(world, id).zip(stage_cost(world, id)).ok_or_else(no_price)?;
     let reject_total = |stages: &str, cost: Credits, why| {
         let what = if job.is_single_stage() { "the job" } else { stages };
@@ -94,13 +101,23 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
 }
 
-/// Starts a job's current stage, for which credits have been reserved.
+/// Starts a job's current stage, for which credits have been reserved, or adds to the escrow of a job with tasks.
 pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let (now, job) = (world.now(), &world.jobs[e.job]);
     let (project, is_admitted) = (job.project(), job.hold.is_some());
-    let price = stage_price(world, e.job).expect("a funded job has a price");
-    world.ledger.fund_stage(e.job, job, price, e.amount);
     world.tenants.spend(project, e.amount, now);
+    let price = match job.tasks {
+        Some(_) if is_admitted => {
+            world.batch.because(job.updated);
+            return world.jobs.adjust_hold(e.job, e.amount.0.cast_signed());
+        }
+        Some(_) => e.amount,
+        None => {
+            let price = stage_price(world, e.job).expect("a funded job has a price");
+            world.ledger.fund_stage(e.job, job, price, e.amount);
+            price
+        }
+    };
     world.jobs.fund_stage(e.job, price, now.index);
 
     let job = &world.jobs[e.job];

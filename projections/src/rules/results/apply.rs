@@ -5,10 +5,10 @@ use crate::aggregation::{Outcome, SIGNATURE_WAIT, UnsignedResult};
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::retirement;
-use crate::rules::payments;
 use crate::rules::scheduling::apply::end_without_result;
 use crate::rules::tasks;
 use crate::rules::verification::{recall, sampling, spot_checks, trust};
+use crate::rules::{metering, payments};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
 use crate::world::{LostRace, World};
@@ -37,7 +37,8 @@ fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, ou
     received
 }
 
-pub fn accepted(world: &mut World, e: &ResultAccepted) {
+pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
+    let task_times = metering::measure(world, e, adapters);
     let (now, count, is_spot_check) = (world.now(), e.shards.count(), e.class == Class::Recomputed);
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
     let outcome = if is_spot_check { Outcome::AcceptedSpotCheck } else { Outcome::Accepted };
@@ -64,9 +65,14 @@ pub fn accepted(world: &mut World, e: &ResultAccepted) {
             tasks::attempts::accepted(world, e);
         }
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
-        world.verification.trust_mut().record_success(e.agent);
+        if task_times.is_none() {
+            world.verification.trust_mut().record_success(e.agent);
+        }
     }
-    payments::bill(world, e);
+    match task_times {
+        Some(times) => metering::bill(world, e, &times),
+        None => payments::bill(world, e),
+    }
 }
 
 pub fn rejected(world: &mut World, e: &ResultRejected) {
@@ -118,6 +124,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     for paid in results.chunk_by(|a, b| a.accrual == b.accrual) {
         if let Some(accrual) = paid[0].accrual {
             payments::hold_back(world, agent, accrual, paid.len() as u64);
+            metering::refresh(world, paid[0].lease.job);
             retirement::refresh(world, paid[0].lease.job);
         }
     }

@@ -5,7 +5,7 @@ use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
 use crate::rules::verification::trust;
-use crate::rules::{results, tasks};
+use crate::rules::{metering, results, tasks};
 use crate::scheduler::LeaseEnd;
 use crate::world::{EndedLease, ReportedFailure, World};
 use forge_event::*;
@@ -39,8 +39,9 @@ pub fn end_without_result(
     reported: Option<ReportedFailure>,
 ) {
     let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
+    let is_failure = reason != RequeueReason::HandedBack && withdrawal(world, end).is_none();
     // An agent is not to blame for leases that are revoked because their job has finished.
-    let blames_agent = reason != RequeueReason::Revoked || world.jobs[job].ended.is_none();
+    let blames_agent = is_failure && (reason != RequeueReason::Revoked || world.jobs[job].ended.is_none());
     let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
     match world.scheduler.fail(end, blames_agent, &world.jobs[job], &world.cluster, granted_by) {
         Some(shards) if shards.is_empty() => {}
@@ -54,8 +55,15 @@ pub fn end_without_result(
             }
         }
     }
-    world.jobs.advance(job, Progress::Failed, shards.count());
+    world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
+    metering::refresh(world, job);
     retirement::refresh(world, job);
+}
+
+/// Returns the event that withdrew the consent to leases that are about to end, if one did.
+fn withdrawal(world: &World, end: LeaseEnd<'_>) -> Option<EventIndex> {
+    let first = LeaseId { job: end.job, shard: end.shards.0[0].first, attempt: end.attempt };
+    world.scheduler.leases().find(end.agent, first)?.withdrawn
 }
 
 pub fn expired(world: &mut World, e: &LeaseExpired) {
@@ -71,8 +79,9 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
         RevokeReason::Raced => return lost_race(world, end),
         RevokeReason::Cancelled => world.jobs[e.job].ended,
         RevokeReason::Lost => world.agents[e.agent].lost.map(|lost| lost.index),
+        RevokeReason::Disallowed => withdrawal(world, end),
     };
-    world.batch.because(cause.expect("the job has finished or the agent was lost"));
+    world.batch.because(cause.expect("the job has finished, the agent was lost or consent was withdrawn"));
     end_without_result(world, end, RequeueReason::Revoked, None);
 }
 
@@ -92,10 +101,17 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let is_own =
         |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
     let log = world.batch.attempt_log.take().filter(is_own).map(|(_, log)| log).unwrap_or_default();
-    let reason = if e.code == ShardReportedFailed::DISK_FULL { RequeueReason::DiskFull } else { RequeueReason::Failed };
+    let reason = match e.code.as_str() {
+        ShardReportedFailed::DISK_FULL => RequeueReason::DiskFull,
+        ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].tasks.is_some() => RequeueReason::HandedBack,
+        _ => RequeueReason::Failed,
+    };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     end_without_result(world, end, reason, Some(ReportedFailure { code: e.code.clone(), log }));
+    if reason == RequeueReason::HandedBack {
+        metering::handed_back(world, e.job, e.agent);
+    }
 }
 
 pub fn requeued(world: &mut World, e: &ShardRequeued) {

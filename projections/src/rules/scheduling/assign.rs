@@ -8,6 +8,7 @@ use super::retry::candidates;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
+use crate::rules::metering::{affordable_count, reserve_for};
 use crate::scheduler::{Retry, Terms, UnassignedRun};
 use crate::world::World;
 use alloc::collections::{BTreeSet, BinaryHeap};
@@ -53,6 +54,10 @@ pub fn assign_work(d: &mut Decider<'_>, withheld_for_new: &BTreeSet<AgentId>) {
 
 /// Leases shards to an agent.
 pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
+    // Only one attempt at a shard is paid, so a speculative one needs no credits of its own.
+    if role == Role::Work {
+        reserve_for(d, job, shards.count());
+    }
     let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term());
     let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline });
@@ -96,6 +101,8 @@ fn assign_retries(d: &mut Decider<'_>) {
         && d.may_assign()
     {
         let world = &*d.world;
+        // An earlier assignment of this batch may have taken the job's last credits.
+        let affordable @ 1.. = affordable_count(world, job) else { continue };
         let work = world.scheduler.work(job).expect("a ready retry belongs to an open job");
         let retry = work.retry(shard).expect("the backoff queue lists only retries");
         let demand = work.demand(&world.jobs[job], shard);
@@ -122,7 +129,7 @@ fn assign_retries(d: &mut Decider<'_>) {
             continue;
         };
         let mut shards = Runs::one(shard);
-        while shards.count() < room.min(d.assignable)
+        while shards.count() < room.min(d.assignable).min(affordable)
             && let Some((.., next)) = ready.next_if(is_alike)
         {
             shards.push(next);
@@ -153,6 +160,8 @@ fn assign_new(d: &mut Decider<'_>) {
         };
         let share = even_share(world, demand, waiting);
         let count = share.min(room).min(unassigned[0].count()).min(d.assignable).min(startable_shards(world, project));
+        // A job is queued only while its escrow covers at least one more task.
+        let count = count.min(affordable_count(world, job));
         let attempt = world.verification.recalls().attempt_offset(job, first) + 1;
         d.assignable -= count;
         assign(d, job, agent, Runs::span(first, first + (count - 1) as u32), attempt, Role::Work);

@@ -1,4 +1,4 @@
-//! Ending leases that have expired, lost a race, or outlived their agent or their job.
+//! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
 
 use super::retry::requeue_ended_leases;
 use crate::rules::decide::Decider;
@@ -40,7 +40,11 @@ pub fn overdue_leases(d: &mut Decider<'_>) {
     end_leases(d, |world, budget| {
         let is_lost = |agent, grant: &Grant| world.agents[agent].session.is_none() && grant.deadline < grant.limit;
         let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
-        group(overdue, |agent, grant| is_lost(agent, grant).then_some(RevokeReason::Lost), budget)
+        let reason = |agent, grant: &Grant| {
+            let withdrawn = grant.withdrawn.map(|_| RevokeReason::Disallowed);
+            withdrawn.or(is_lost(agent, grant).then_some(RevokeReason::Lost))
+        };
+        group(overdue, reason, budget)
     });
 }
 

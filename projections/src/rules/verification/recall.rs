@@ -26,11 +26,12 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 }
 
 /// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
-/// requeue their shards. Does nothing once the job has a result.
+/// requeue their shards. Does nothing once the job has a result, or if it has tasks, which must not run twice on purpose.
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
-    let Some(job) = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some()) else { return };
+    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.tasks.is_none());
+    let Some(job) = job else { return };
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
         world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);

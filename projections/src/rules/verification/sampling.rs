@@ -4,17 +4,21 @@ use crate::adapter::{Adapters, Estimate};
 use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
+use alloc::vec::Vec;
 use forge_event::*;
 
 /// A result is implausible if its mean is more than this many standard errors from that of other agents.
 const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
 /// Chooses among results of open jobs that one agent has just signed: a random sample, and those that look wrong.
+///
+/// Tasks are never chosen. Their client could convict an honest agent with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
-    let by_job = || signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
+    let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
+    let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].tasks.is_none()).collect();
     let mut random = world.batch.random();
-    by_job().for_each(|results| sample_at_random(world, results, &mut random));
-    for results in by_job() {
+    by_job.iter().for_each(|results| sample_at_random(world, results, &mut random));
+    for results in by_job {
         // This proves nothing by itself, because a rare honest result is implausible too.
         let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
         if let Some(found) = find_implausible(world, results, adapters).filter(is_new) {

@@ -63,7 +63,8 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
 
 /// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
 pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
-    world.scheduler.workers_mut().set_lease_limit(agent, world.verification.trust()[agent].lease_limit());
+    let reputation = &world.verification.trust()[agent];
+    world.scheduler.workers_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());
 }
 
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
@@ -110,13 +111,16 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
 }
 
 /// Counts an attempt without a result against its agent, unless the agent was lost or merely has another build.
+///
+/// Tasks never count, because a client could make them fail on purpose.
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let (agent, ShardRequeued { job, shards, reason, .. }) = (&world.agents[ended.agent], &ended.requeue);
     let has_other_build =
         ended.reported.as_ref().is_some_and(|reported| reported.code == ShardReportedFailed::OTHER_BUILD)
             && agent.builds_for(&world.jobs[*job].submitted.requirements).next().is_some();
     // A quarantined anchor could no longer settle disputes.
-    let is_exempt = agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+    let is_exempt =
+        world.jobs[*job].tasks.is_some() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
     if !matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed) && !has_other_build && !is_exempt {
         let probe_after = world.verification.setting(QuarantinedAfter);
         world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);

@@ -2,7 +2,9 @@
 
 mod checkpoints;
 mod deletion;
+mod explanations;
 mod ledger;
+mod metering;
 mod payments;
 mod prices;
 mod quotas;
@@ -15,7 +17,6 @@ use crate::harness::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::adapter::Adapter;
 use forge_projections::explain::Explainer;
-use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};
 use proptest::prelude::*;
@@ -71,6 +72,7 @@ enum Action {
     Cancel(u8),
     Delete(u8),
     RetryFailed(u8),
+    Consent(u8),
     Change {
         job: u8,
         what: u8,
@@ -124,6 +126,7 @@ fn actions() -> impl Strategy<Value = Action> {
         1 => n().prop_map(Action::Cancel),
         3 => n().prop_map(Action::Delete),
         3 => n().prop_map(Action::RetryFailed),
+        1 => n().prop_map(Action::Consent),
         3 => (n(), n(), n()).prop_map(|(job, what, value)| Action::Change { job, what, value }),
         2 => (n(), n()).prop_map(|(project, credits)| Action::Issue { project, credits }),
         1 => Just(Action::NodeLost),
@@ -158,6 +161,9 @@ impl Driver {
         let projects = vec![hub.project(1, None), hub.project(3, Some(Credits(30_000_000)))];
         projects.iter().for_each(|p| hub.issue(*p, 40_000_000));
         let providers = [hub.provider(), hub.provider()];
+        let consents =
+            projects.iter().flat_map(|project| providers.map(|v| metering::consent(&hub, *project, v, true)));
+        hub.batch(consents.collect()).expect("the projects and providers exist");
         let agents = (0..4)
             .map(|n| if n == 0 { hub.agent(providers[0]) } else { hub.untrusted_agent(providers[n % 2]) })
             .collect();
@@ -230,6 +236,9 @@ impl Driver {
                     capabilities.cpu_class = "avx512".into();
                 }
                 capabilities.gpu = (class % 3 > 0).then(|| format!("a100:{}", 2 + class % 4));
+                if class % 7 < 5 {
+                    capabilities.commands = metering::all_projects();
+                }
                 capabilities.region = if class % 5 == 0 { "us".into() } else { "eu".into() };
                 let agent = pick(&self.agents, agent).unwrap();
                 vec![self.hub.joined(agent, NodeId(1), u32::from(slots), capabilities)]
@@ -269,7 +278,7 @@ impl Driver {
             Action::Fail { agent, count_max } => {
                 let agent = pick(&self.agents, agent).unwrap();
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
-                let code = "crashed".into();
+                let code = if count_max == 2 { ShardReportedFailed::NOT_STARTED_IN_TIME } else { "crashed" }.into();
                 vec![ShardReportedFailed { job, agent, epoch: epoch(self, agent), attempt, shards, code }.into()]
             }
             Action::Checkpoint { agent, cells, bad } => {
@@ -288,6 +297,10 @@ impl Driver {
                 job.map(|job| self.hub.api_fact(JobCancelRequested { job, reason: None })).into_iter().collect()
             }
             Action::Delete(job) => pick(&self.jobs, job).map(|job| deletion::of(&self.hub, job)).unwrap_or_default(),
+            Action::Consent(n) => {
+                let (project, provider) = (pick(&self.projects, n).unwrap(), pick(&self.providers, n / 2).unwrap());
+                vec![metering::consent(&self.hub, project, provider, n % 3 == 0)]
+            }
             Action::RetryFailed(job) => {
                 let retry = pick(&self.jobs, job).and_then(|job| tasks::retry(&self.hub, job));
                 self.jobs.extend(retry.is_some().then_some(JobId(index)));
@@ -427,26 +440,8 @@ impl Driver {
             let started = world.jobs.iter().filter(|(_, j)| j.project() == id).map(|(_, j)| j.started_count);
             assert_eq!(started.sum::<u64>(), world.jobs.load(id).started_count, "started shards of {id}");
         }
-        self.check_explanations();
-    }
-
-    /// Checks that explanations are consistent, and that no assignable shard is left waiting after a batch.
-    fn check_explanations(&self) {
-        let world = &self.hub.leader;
-        let busy = world.next_decision_time().is_some_and(|at| at <= world.at);
-        let mut reasons = Explainer(world).waiting_reasons();
-        for (id, job) in world.jobs.iter() {
-            let explained = Explainer(world).job(id, true).expect("the job should exist");
-            let waits_for = Some(explained.reason).filter(|code| JOB_WAITING_REASONS.contains(code));
-            assert_eq!(reasons.of(id, job), waits_for, "{explained:?}");
-            assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
-            for shard in 0..job.shard_count as u32 {
-                let shard = ShardId { job: id, shard };
-                let explained = Explainer(world).shard(shard, false).expect("the shard should exist");
-                assert!(explained.agents.is_empty(), "agents should be hidden from this caller");
-                assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
-            }
-        }
+        explanations::check(world);
+        metering::check(world);
     }
 }
 

@@ -82,7 +82,7 @@ impl Runner {
             }
             ["set", "project", name] => {
                 let weight = Some(command.number("weight", 1) as u16);
-                self.hub.api_fact(ProjectChanged { project: self.projects[name], name: None, weight })
+                self.hub.api_fact(ProjectChanged { project: self.projects[name], name: command.text("name"), weight })
             }
             [verb @ ("issue" | "revoke"), amount, "credits", _, project] => {
                 let (project, amount, reference) = (self.projects[project], credits(amount), String::new());
@@ -90,6 +90,10 @@ impl Runner {
                     "issue" => self.hub.api_fact(CreditsIssued { project, amount, reference }),
                     _ => self.hub.api_fact(CreditsRevoked { project, amount, reference }),
                 }
+            }
+            [project, verb @ ("allows" | "disallows"), provider] => {
+                let (project, provider) = (self.projects[project], self.providers[provider]);
+                self.hub.api_fact(ProjectConsentSet { project, provider, is_allowed: verb == "allows" })
             }
             ["cancel", job] => {
                 self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
@@ -189,7 +193,7 @@ impl Runner {
         let epoch = command.number("epoch", self.hub.epoch(agent));
         let attempt = command.number("attempt", 1) as u16;
         match command.words[1..] {
-            ["joins"] => self.joined(agent, command),
+            ["joins", ..] => self.joined(agent, command),
             ["disconnects"] => AgentLost { agent, epoch, reason: LostReason::Disconnected }.into(),
             ["leaves"] => AgentLost { agent, epoch, reason: LostReason::Left }.into(),
             ["drains"] => AgentDraining { agent, epoch }.into(),
@@ -229,6 +233,7 @@ impl Runner {
 
     fn joined(&self, agent: AgentId, command: &Command<'_>) -> Fact {
         let default = Hub::capabilities();
+        let id_or_name = |name: String| self.projects.get(&name).map_or(name, ToString::to_string);
         let capabilities = Capabilities {
             cpu_class: command.text("cpu").unwrap_or(default.cpu_class),
             gpu: command.text("gpu"),
@@ -236,6 +241,11 @@ impl Runner {
             region: command.text("region").unwrap_or(default.region),
             software: command.list("software"),
             kinds: command.list("kinds"),
+            commands: CommandConsent {
+                projects: command.list("commands").into_iter().map(id_or_name).collect(),
+                network: command.has("network"),
+                unconfined: false,
+            },
             ..default
         };
         let node = command.options.get("node").map_or(NodeId(1), |n| n.parse().unwrap());

@@ -109,6 +109,7 @@ impl Runner {
     fn record(&mut self, outcome: Result<EventIndex, Rejection>) {
         match outcome {
             Ok(_) => self.record_decisions(),
+            Err(Rejection::Unschedulable { detail, fix }) => self.transcript.push(format!("rejected: {detail}; {fix}")),
             Err(rejection) => self.transcript.push(format!("rejected: {rejection}")),
         }
     }

@@ -1,0 +1,39 @@
+//! The providers that a project allows to run its commands.
+
+use super::projects::{project_body, visible_project};
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::project::Project;
+use forge_event::{ProjectConsentSet, Scope};
+
+/// Allows a provider's agents to run the project's commands.
+///
+/// The provider can then read the programs and inputs of those jobs, and their results are not verified. Each agent's
+/// owner has to agree as well, with `forge agent run --allow-commands`.
+#[utoipa::path(put, path = "/v1/projects/{id}/providers/{provider}", operation_id = "allowProvider", tag = "projects",
+    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID")),
+    responses((status = 200, body = Project)), security(("key" = ["jobs:write"]), ("key" = ["cluster:admin"])))]
+pub async fn allow(request: ApiRequest, Path((id, provider)): Path<(String, String)>) -> ApiResult {
+    set(&request, &id, &provider, true).await
+}
+
+/// Stops a provider's agents from running the project's commands.
+///
+/// This applies to open jobs too: the tasks that those agents hold are stopped and requeued.
+#[utoipa::path(delete, path = "/v1/projects/{id}/providers/{provider}", operation_id = "disallowProvider", tag = "projects",
+    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID")),
+    responses((status = 200, body = Project)), security(("key" = ["jobs:write"]), ("key" = ["cluster:admin"])))]
+pub async fn disallow(request: ApiRequest, Path((id, provider)): Path<(String, String)>) -> ApiResult {
+    set(&request, &id, &provider, false).await
+}
+
+async fn set(request: &ApiRequest, id: &str, provider: &str, is_allowed: bool) -> ApiResult {
+    let project = visible_project(request, id)?;
+    request.require_scope(&[Scope::JobsWrite, Scope::ClusterAdmin])?;
+    let fact = ProjectConsentSet { project, provider: request.access.provider(provider)?, is_allowed };
+    let committed = request.commit(&serde_json::Value::Null, fact).await?;
+    let project = request.hub().read(|world| project_body(world, project))?;
+    Ok(request.respond_committed(StatusCode::OK, &committed, &project))
+}

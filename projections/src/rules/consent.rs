@@ -1,0 +1,31 @@
+//! A project's consent to the providers that may run its tasks.
+
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use forge_event::*;
+
+/// Maximum number of providers that one project can allow.
+const ALLOWED_PROVIDERS_MAX: usize = 1024;
+
+pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsentSet) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    world.agents.require_provider(e.provider)?;
+    let others = world.scheduler.workers().allowed_providers(e.project).filter(|provider| *provider != e.provider);
+    ensure(others.count() < ALLOWED_PROVIDERS_MAX, || Rejection::QuotaExceeded {
+        detail: alloc::format!("project {} already allows {ALLOWED_PROVIDERS_MAX} providers", e.project),
+    })
+}
+
+/// Records a project's consent. If it is withdrawn, the provider's agents lose the tasks that they hold.
+pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
+    world.scheduler.workers_mut().set_consent(e);
+    if e.is_allowed {
+        return;
+    }
+    let jobs = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].tasks.is_some());
+    let holders = jobs.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);
+    for agent in holders.filter(|id| world.agents[*id].provider == e.provider).collect::<BTreeSet<_>>() {
+        world.scheduler.withdraw_unconsented(agent, &world.jobs, world.batch.index);
+    }
+}

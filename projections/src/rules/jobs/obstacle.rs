@@ -1,0 +1,122 @@
+//! Why no agent can run a job, and the command that changes that.
+
+use crate::demand::{Demand, size};
+use crate::rejection::{Admitted, Rejection};
+use crate::scheduler::{Condition, Refusal, Test};
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// Maximum number of providers that a message lists.
+const PROVIDERS_LISTED_MAX: usize = 5;
+
+/// What keeps some agents from running a job: the first condition that those who come closest fail.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Obstacle {
+    /// A clause that says what is missing.
+    pub detail: String,
+    /// What to do about it, in the imperative.
+    pub change: String,
+    /// The command that makes the change, if there is one.
+    pub command: Option<String>,
+}
+
+impl Obstacle {
+    /// Returns `None` if one of the `agents` could run a shard with this demand, or if the demand has no conditions.
+    pub fn find(world: &World, demand: &Demand, agents: impl Iterator<Item = AgentId>) -> Option<Obstacle> {
+        let workers = world.scheduler.workers();
+        let conditions = workers.conditions_of(demand);
+        let passed: Vec<(AgentId, usize)> =
+            agents.map(|id| (id, workers.passed_count(id, demand, &conditions))).collect();
+        let most = passed.iter().map(|(_, count)| *count).max().unwrap_or(0);
+        let closest: Vec<AgentId> = passed.iter().filter(|(_, count)| *count == most).map(|(id, _)| *id).collect();
+        let condition = conditions.get(most)?;
+        let command = condition.flag.as_ref().map(|flag| format!("forge agent run {flag}"));
+        Some(match (&condition.test, &demand.consent) {
+            (Test::Lacks(refusal), Some(needed)) => refused(world, *refusal, needed.project, &closest, command),
+            _ => {
+                let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
+                let change = format!("require less, or add an agent with {}", condition.name);
+                Obstacle { detail: unmet(world, condition, &closest, agent), change, command }
+            }
+        })
+    }
+
+    /// Returns the change and its command as one clause.
+    pub fn fix(&self) -> String {
+        self.command.as_ref().map_or_else(|| self.change.clone(), |command| format!("{}: `{command}`", self.change))
+    }
+}
+
+fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[AgentId], run: Option<String>) -> Obstacle {
+    let (detail, change, command) = match refusal {
+        Refusal::Owner => {
+            let mut detail = format!("no agent's owner has allowed the commands of project {project}");
+            if world.scheduler.workers().allowed_providers(project).next().is_none() {
+                detail +=
+                    &format!(", and the project has allowed no provider (`forge project allow {project} PROVIDER`)");
+            }
+            (detail, "start an agent that accepts them, adding --allow-unconfined if it cannot confine tasks", run)
+        }
+        Refusal::Project => {
+            let providers: BTreeSet<ProviderId> = closest.iter().map(|id| world.agents[*id].provider).collect();
+            let listed: Vec<String> = providers.iter().take(PROVIDERS_LISTED_MAX).map(ToString::to_string).collect();
+            let more = if providers.len() > listed.len() { ", …" } else { "" };
+            let detail = format!(
+                "project {project} has not allowed any provider whose agents accept its commands ({}{more})",
+                listed.join(", ")
+            );
+            let command = listed.first().map(|provider| format!("forge project allow {project} {provider}"));
+            (detail, "if you trust the provider with your programs and data, allow it", command)
+        }
+        Refusal::Network => (
+            format!("the job needs the network, but no agent that runs the commands of project {project} allows it"),
+            "run the job without the network, or start an agent that allows it",
+            run,
+        ),
+        Refusal::Quarantine => (
+            format!("every agent that may run the commands of project {project} is quarantined or removed"),
+            "have an operator release one",
+            Some("forge agents release AGENT".into()),
+        ),
+    };
+    Obstacle { detail, change: change.into(), command }
+}
+
+/// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them.
+fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str) -> String {
+    let capacities = closest.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    let most = capacities.fold(Resources::NONE, Resources::at_least);
+    let need = match &condition.test {
+        Test::Meets(part) => part.resources(),
+        Test::Lacks(_) => Resources::NONE,
+    };
+    let exceeds = |what: &str, need: String, most: String| {
+        format!("each shard needs {need} {what}, but no {agent} has more than {most}")
+    };
+    if need.cores > most.cores.max(1) {
+        exceeds("cores", need.cores.to_string(), most.cores.to_string())
+    } else if need.memory_bytes > most.memory_bytes {
+        exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))
+    } else if need.scratch_bytes > most.scratch_bytes {
+        exceeds("of scratch space", size(need.scratch_bytes), size(most.scratch_bytes))
+    } else {
+        format!("no {agent} meets the job's requirement {}", condition.name)
+    }
+}
+
+/// Rejects a job that no known agent could run, unless it may wait.
+///
+/// A cluster that knows of no agent's capabilities accepts any job that needs no consent.
+pub(super) fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
+    let workers = world.scheduler.workers();
+    if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || workers.any_meets(demand) {
+        return Ok(());
+    }
+    let known = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
+    Obstacle::find(world, demand, known)
+        .map_or(Ok(()), |obstacle| Err(Rejection::Unschedulable { fix: obstacle.fix(), detail: obstacle.detail }))
+}

@@ -1,0 +1,60 @@
+//! Classes of agents. A search for an agent looks at each class once, however many agents it has.
+
+use crate::demand::Demand;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Agents with the same capabilities, with memory rounded down to a power of two.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct AgentClass {
+    pub cpu_class: String,
+    pub gpu: Option<String>,
+    pub region: String,
+    pub software: Vec<String>,
+    pub kinds: Vec<String>,
+    /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
+    pub mem_log2: u8,
+    /// The agents' provider and what it allows, if they run any project's commands.
+    pub commands: Option<(ProviderId, CommandConsent)>,
+}
+
+impl AgentClass {
+    pub(super) fn of(capabilities: &Capabilities, provider: ProviderId) -> AgentClass {
+        let Capabilities { cpu_class, gpu, mem_bytes, region, software, kinds, commands, .. } = capabilities.clone();
+        let mem_log2 = mem_bytes.checked_ilog2().unwrap_or(0) as u8;
+        let commands = (!commands.projects.is_empty()).then_some((provider, commands));
+        AgentClass { cpu_class, gpu, region, software, kinds, mem_log2, commands }
+    }
+
+    pub(super) fn without_gpus(&self, taken: u32) -> AgentClass {
+        let free = self.gpu.as_deref().map(Gpus::of).filter(|own| own.count > taken);
+        AgentClass { gpu: free.map(|own| Gpus { count: own.count - taken, ..own }.to_string()), ..self.clone() }
+    }
+
+    /// Returns whether agents of this class can meet a demand, if they are large enough and have the consent.
+    pub(super) fn meets(&self, demand: &Demand) -> bool {
+        self.meets_with_gpus(demand, u32::MAX)
+    }
+
+    /// The same if at most `gpus_max` of the GPUs are demanded.
+    pub(super) fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpus_max: u32) -> bool {
+        let has_gpus = |needed: Gpus<'_>| {
+            let needed = Gpus { count: needed.count.min(gpus_max), ..needed };
+            self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&needed))
+        };
+        required.cpu_class.as_ref().is_none_or(|needed| runs_on(needed, &self.cpu_class))
+            && required.gpu.as_deref().map(Gpus::of).is_none_or(has_gpus)
+            && (self.kinds.is_empty() || kind.as_ref().is_none_or(|kind| self.kinds.contains(kind)))
+            && (required.regions.is_empty() || required.regions.contains(&self.region))
+            && required.software.iter().all(|name| self.software.contains(name))
+            && u32::from(self.mem_log2) >= required.mem_bytes_min.checked_ilog2().unwrap_or(0)
+    }
+}
+
+/// Returns whether code for one CPU class runs on another. The x86 classes are ordered; any other matches only itself.
+fn runs_on(required: &str, offered: &str) -> bool {
+    let level = |name: &str| ["sse2", "avx2", "avx512"].iter().position(|class| *class == name);
+    level(required).zip(level(offered)).map_or(required == offered, |(required, offered)| required <= offered)
+}

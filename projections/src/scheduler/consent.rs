@@ -1,0 +1,77 @@
+//! Consent: a task runs a project's own program, so both the agent's owner and the project have to agree.
+//!
+//! The owner's side is part of the agent's class. The project's side is looked up in every search, so that a change
+//! applies to open jobs at once.
+
+use super::{AgentClass, Scheduler, Workers};
+use crate::cluster::Deadline;
+use crate::demand::Demand;
+use crate::jobs::Jobs;
+use alloc::collections::BTreeSet;
+use forge_event::*;
+
+/// Why an agent may not run a project's tasks, in the order in which the reasons are checked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// The agent's owner has not allowed the project.
+    Owner,
+    /// The project has not allowed the agent's provider.
+    Project,
+    /// The tasks need the network, which the owner has not allowed.
+    Network,
+    /// The agent is quarantined or removed, and nobody could check its results.
+    Quarantine,
+}
+
+impl Workers {
+    /// Returns the providers that a project has allowed to run its tasks, in ascending order.
+    pub fn allowed_providers(&self, project: ProjectId) -> impl Iterator<Item = ProviderId> {
+        self.allowed_providers.of(project).map(|(provider, ())| *provider)
+    }
+
+    /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
+    pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
+        demand.consent.as_ref()?;
+        let of_class = self.class_of(id).map_or(Some(Refusal::Owner), |class| self.class_refusal(class, demand));
+        of_class.or(self[id].is_suspect.then_some(Refusal::Quarantine))
+    }
+
+    pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
+        let needed = demand.consent.as_ref()?;
+        match class.commands.as_ref().filter(|(_, given)| given.allows(needed.project, &needed.project_name)) {
+            None => Some(Refusal::Owner),
+            Some((provider, _)) if !self.allowed_providers.contains(&(needed.project, *provider)) => {
+                Some(Refusal::Project)
+            }
+            Some((_, given)) => (needed.network && !given.network).then_some(Refusal::Network),
+        }
+    }
+
+    pub(crate) fn set_consent(&mut self, e: &ProjectConsentSet) {
+        self.allowed_providers.set_member((e.project, e.provider), e.is_allowed);
+    }
+
+    pub(crate) fn forget_project(&mut self, project: ProjectId) {
+        self.allowed_providers.take_of(project);
+    }
+}
+
+impl Scheduler {
+    /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
+    pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
+        // Quarantine ends no leases, whatever their kind.
+        let is_refused = |id: &JobId| {
+            self.workers.refusal(agent, jobs[*id].demand(0)).is_some_and(|refusal| refusal != Refusal::Quarantine)
+        };
+        let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
+        if refused.is_empty() {
+            return;
+        }
+        self.leases.retime(agent, |grant| {
+            if refused.contains(&grant.job) {
+                (grant.deadline, grant.limit) = (Deadline::default(), Deadline::default());
+                grant.withdrawn.get_or_insert(cause);
+            }
+        });
+    }
+}

@@ -1,0 +1,23 @@
+//! What explanations have to satisfy after every batch of a random history.
+
+use forge_event::ShardId;
+use forge_projections::World;
+use forge_projections::explain::{Explainer, JOB_WAITING_REASONS, Reason};
+
+/// Checks that explanations are consistent, and that no assignable shard is left waiting after a batch.
+pub fn check(world: &World) {
+    let busy = world.next_decision_time().is_some_and(|at| at <= world.at);
+    let mut reasons = Explainer(world).waiting_reasons();
+    for (id, job) in world.jobs.iter() {
+        let explained = Explainer(world).job(id, true).expect("the job should exist");
+        let waits_for = Some(explained.reason).filter(|code| JOB_WAITING_REASONS.contains(code));
+        assert_eq!(reasons.of(id, job), waits_for, "{explained:?}");
+        assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
+        for shard in 0..job.shard_count as u32 {
+            let shard = ShardId { job: id, shard };
+            let explained = Explainer(world).shard(shard, false).expect("the shard should exist");
+            assert!(explained.agents.is_empty(), "agents should be hidden from this caller");
+            assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
+        }
+    }
+}
