@@ -1,5 +1,6 @@
 //! Jobs with tasks in random histories, and at scale. The harness checks their rows after every batch.
 
+use super::metering;
 use crate::harness::{Hub, fake};
 use forge_event::*;
 use forge_projections::adapter::TaskVerdict;
@@ -32,4 +33,68 @@ pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
     let is_possible = hub.leader.jobs.is_settled(id) && !pending.is_empty();
     let reuses = Some(Reuse { job: id, pending, as_of: EventIndex(hub.leader.head.events) });
     is_possible.then(|| hub.api_fact(JobSubmitted { reuses, ..(*job.submitted).clone() }))
+}
+
+/// Starts a job of a million tasks, which are retried once, on `agent_count` agents.
+fn huge_job(agent_count: usize, slots: u32) -> (Hub, JobId, Vec<AgentId>) {
+    let mut hub = Hub::new();
+    let (project, provider) = (hub.project(1, None), hub.provider());
+    hub.issue(project, 1_000_000_000_000);
+    hub.batch(vec![metering::consent(&hub, project, provider, true)]).unwrap();
+    let agents: Vec<AgentId> = (0..agent_count).map(|_| hub.agent(provider)).collect();
+    let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
+    hub.batch(agents.iter().map(|agent| hub.joined(*agent, NodeId(1), slots, capabilities.clone())).collect()).unwrap();
+    let spec = fake::task_spec(1_000_000, |name| ["limit", "retries"].contains(&name).then_some(1));
+    let job = JobSubmitted { adapter_version: fake::TASKS.version, spec, ..Hub::submission(project, 1) };
+    let job = JobId::from_event(hub.batch(vec![hub.api_fact(job)]).unwrap());
+    hub.run_effect(job).unwrap();
+    (hub, job, agents)
+}
+
+#[test]
+fn state_does_not_grow_as_tasks_finish() {
+    let (mut hub, job, agents) = huge_job(2, 4);
+    // Every task fails its first attempt, so that each one has a history for a while.
+    let mut size_after = |finished_count: u64| {
+        while hub.leader.jobs[job].succeeded_task_count < finished_count {
+            hub.now = hub.now.after(DurationMs(3000));
+            for &agent in &agents {
+                let results = (hub.position(agent) + 1..).zip(hub.leases(agent)).map(|(position, lease)| {
+                    let verdict = if lease.attempt == 1 { TaskVerdict::Failed } else { TaskVerdict::Succeeded };
+                    let result = fake::task_result(verdict, 900);
+                    hub.received_at(position, agent, job, lease.attempt, Runs::one(lease.shard), result)
+                });
+                hub.batch(results.collect()).unwrap();
+                hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
+            }
+        }
+        postcard::to_allocvec(&hub.leader).expect("the state should serialize").len()
+    };
+    let (early, late) = (size_after(200), size_after(1200));
+    assert!(late < early + 1000, "the state grew from {early} to {late} bytes over 1,000 tasks");
+}
+
+#[test]
+fn job_starts_no_new_tasks_while_too_many_are_requeued() {
+    let (mut hub, job, agents) = huge_job(1, 4096);
+    let (agent, epoch) = (agents[0], hub.epoch(agents[0]));
+    // No time passes, so the requeued tasks keep waiting.
+    for _ in 0..4 {
+        let shards = Runs::ascending(hub.leases(agent).iter().map(|lease| lease.shard));
+        assert_eq!(shards.count(), 4096);
+        hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code: "flaky".into() }.into()])
+            .unwrap();
+    }
+    assert_eq!(hub.leases(agent), []);
+
+    // They run on an agent with room to spare. It gets new tasks only once one of them has a result.
+    let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
+    let provider = hub.leader.agents[agent].provider;
+    let others: Vec<AgentId> = (0..5).map(|_| hub.agent(provider)).collect();
+    hub.batch(others.iter().map(|other| hub.joined(*other, NodeId(1), 4096, capabilities.clone())).collect()).unwrap();
+    hub.advance(250, |_| ());
+    assert_eq!(hub.leader.jobs[job].in_flight_count, 16_384);
+    let (holder, grant) = hub.leader.scheduler.leases().of_job(job).next().expect("the tasks are running");
+    hub.batch(vec![hub.received(holder, job, 2, Runs::one(grant.shards.0[0].first), fake::good(1))]).unwrap();
+    assert!(hub.leader.jobs[job].in_flight_count > 16_384, "new tasks should have started");
 }
