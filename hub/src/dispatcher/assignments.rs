@@ -37,6 +37,14 @@ impl JobCache {
         let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
         let mut resources = job.stage_of(lease.shard)?.demand.resources();
+        // A task that ran out of memory has been given more.
+        let memory = |world: &World| {
+            let demand = world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard);
+            Some(demand.required.mem_bytes_min)
+        };
+        if lease.attempt > 1 {
+            resources.memory_bytes = hub.read(memory).unwrap_or(resources.memory_bytes);
+        }
         let is_suspect = |world: &World| Some(world.scheduler.work(lease.job)?.retry(lease.shard)?.is_suspect());
         if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
             resources.cores = u32::MAX;
