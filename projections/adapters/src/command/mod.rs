@@ -118,7 +118,7 @@ impl Adapter for Command {
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        matches!(code, "arguments-too-long" | "unsafe-path")
+        matches!(code, "program-not-found" | "arguments-too-long" | "unsafe-path")
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
