@@ -1,4 +1,4 @@
-"""One node and one agent as separate processes in a temporary directory, for `efficiency.py` and `real_sizes.py`."""
+"""One node and one agent as separate processes in a temporary directory, for the benchmarks in Python."""
 
 import contextlib
 import os
@@ -37,7 +37,8 @@ def cluster():
             provider = forge("provider", "create", "bench", "-o", "id")
             token = forge("agents", "invite", "--provider", provider, "--anchor", "-o", "id")
             forge("agent", "enrol", token, "--data", "agent")
-            with running("agent", "run", "--data", "agent", "--slots", "2") as agent:
+            forge("project", "allow", "demo", provider)
+            with running("agent", "run", "--data", "agent", "--slots", "2", "--allow-commands", "demo") as agent:
                 yield hub, agent
 
 

@@ -1,0 +1,96 @@
+"""Measures the per-task overhead of `forge run` against its peers, and how a job of a million tasks scales.
+
+    FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [scale]
+
+`overhead` needs GNU parallel and `pip install hyperqueue`; a missing peer is reported as skipped. Each runs `/bin/true`
+10,000 times on two slots. Only Forge Hub records every task durably and runs it in a sandbox. Prints NDJSON.
+"""
+
+import importlib.util
+import json
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import time
+
+from rig import FORGE, cluster, cpu_seconds, forge
+
+TASKS = int(os.environ.get("TASKS", 10_000))
+SCALE_TASKS = 100 * TASKS
+
+# Prints the time from submission to completion, which leaves out starting Python and the cluster.
+HYPERQUEUE = f"""
+import time
+from hyperqueue import Job, LocalCluster
+from hyperqueue.cluster import WorkerConfig
+with LocalCluster(worker_config=WorkerConfig(cores=2)) as cluster:
+    client, started, job = cluster.client(), time.monotonic(), Job()
+    for _ in range({TASKS}):
+        job.program(["/bin/true"], stdout=None, stderr=None)
+    client.wait_for_jobs([client.submit(job)])
+    print(time.monotonic() - started)
+"""
+
+
+def report(**figures):
+    print(json.dumps({name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}), flush=True)
+
+
+def measure(arguments, stdin=""):
+    """Runs a command, and returns its output, its wall time and the CPU time of all its processes."""
+    used = lambda: sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    cpu, started = used(), time.monotonic()
+    done = subprocess.run(arguments, input=stdin, capture_output=True, text=True)
+    assert done.returncode == 0, (arguments, done.stderr[-1000:])
+    return done.stdout, time.monotonic() - started, used() - cpu
+
+
+def overhead():
+    lines = "".join(f"{task}\n" for task in range(TASKS))
+    runs = {"xargs": measure(["xargs", "-P2", "-n1", "/bin/true"], lines)[1:]}
+    if shutil.which("parallel"):
+        runs["parallel"] = measure(["parallel", "-j2", "/bin/true"], lines)[1:]
+    with cluster() as processes:
+        if importlib.util.find_spec("hyperqueue"):
+            output, _, cpu_s = measure([sys.executable, "-c", HYPERQUEUE])
+            runs["hyperqueue"] = float(output.split()[-1]), cpu_s
+        before = [cpu_seconds(pid) for pid in processes]
+        table, wall_s, client_s = measure([FORGE, "run", "--each", f"n=1..{TASKS}", "-o", "csv", "--", "/bin/true"])
+        hub_s, agent_s = (cpu_seconds(pid) - start for pid, start in zip(processes, before))
+    assert table.count(",succeeded,") == TASKS, table[:1000]
+    runs["forge"] = wall_s, hub_s + agent_s + client_s
+    for tool in ("xargs", "parallel", "hyperqueue", "forge"):
+        if tool not in runs:
+            report(bench="overhead", tool=tool, skipped=True)
+            continue
+        wall_s, cpu_s = runs[tool]
+        parts = dict(hub_s=hub_s, agent_s=agent_s, client_s=client_s) if tool == "forge" else {}
+        report(bench="overhead", tool=tool, tasks=TASKS, wall_s=wall_s, cpu_s=cpu_s, cpu_of_xargs=cpu_s / runs["xargs"][1], **parts)
+
+
+def anonymous_mib(pid):
+    with open(f"/proc/{pid}/status") as file:
+        return next(int(line.split()[1]) / 1024 for line in file if line.startswith("RssAnon:"))
+
+
+def scale():
+    with cluster() as (hub, _):
+        started = time.monotonic()
+        job = forge("run", "--each", f"n=1..{SCALE_TASKS}", "--detach", "-o", "id", "--", "/bin/echo", '{"n":{n}}')
+        submit_s, memory = time.monotonic() - started, {}
+        for mark in range(TASKS, 10 * TASKS + 1, TASKS):
+            while (shown := json.loads(forge("job", "show", job, "-o", "json")))["progress"]["verified"] < mark:
+                assert shown["state"] not in ("failed", "cancelled"), shown
+                time.sleep(0.2)
+            memory[mark] = round(anonymous_mib(hub), 1)
+        forge("job", "cancel", job)
+        table, paging_s, _ = measure([FORGE, "job", "result", job, "-o", "csv"])
+    assert table.count("\n") == SCALE_TASKS + 1, table[:1000]
+    report(bench="scale", tasks=SCALE_TASKS, submit_s=submit_s, hub_mib_after_tasks=memory, paging_s=paging_s)
+
+
+for bench in (overhead, scale):
+    if bench.__name__ in (sys.argv[1:] or [bench.__name__]):
+        bench()
