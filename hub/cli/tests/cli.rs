@@ -4,6 +4,8 @@
 mod backup;
 #[path = "cli/consent.rs"]
 mod consent;
+#[path = "cli/complaints.rs"]
+mod complaints;
 #[path = "cli/daemon.rs"]
 mod daemon;
 #[path = "cli/deletion.rs"]
