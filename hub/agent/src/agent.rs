@@ -214,7 +214,7 @@ impl Host for LocalHost {
     }
 }
 
-pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: AgentConfig) -> AgentHandle {
+pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config: AgentConfig) -> AgentHandle {
     config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
     let (orders, order) = watch::channel(Order::Run);
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
@@ -229,6 +229,9 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
     let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
     let capabilities = capabilities::detect(&config);
+    if !capabilities.commands.projects.is_empty() {
+        crate::executors::command::register(&mut config);
+    }
     let work = Work::new(&config, capabilities.resources(slots), running_file, fleet.pool(), Arc::new(blobs));
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");

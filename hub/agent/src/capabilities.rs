@@ -1,8 +1,8 @@
 //! Detects this machine's capabilities, which the hub matches against job requirements.
 
 use crate::config::AgentConfig;
-use crate::executors::ffmpeg;
-use crate::runner::{self, Isolation};
+use crate::executors::{command, ffmpeg};
+use crate::runner::Isolation;
 use forge_event::{Capabilities, CommandConsent, Gpus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -23,13 +23,15 @@ pub(crate) fn has_fma() -> bool {
 /// Returns the kinds that an agent accepts on a CPU without fused multiply-add, or `None` if there are none.
 pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
+    let has_commands = config.kinds.is_empty() && !config.commands.projects.is_empty();
+    kinds.extend(has_commands.then(|| forge_adapters::command::KIND.into()));
     kinds.retain(|kind| !FMA_KINDS.contains(&kind.as_str()));
     (!kinds.is_empty()).then_some(kinds)
 }
 
 /// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(config: &AgentConfig) -> Capabilities {
-    let isolation = runner::sandbox(&std::env::temp_dir()).ok().map(|sandbox| sandbox.isolation());
+    let isolation = command::sandbox(config).map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());
     Capabilities {
         host: config.host.clone(),
@@ -58,8 +60,7 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
         tracing::warn!("this agent accepts no commands, because it cannot start a sandbox");
         return CommandConsent::default();
     };
-    // Below these levels, a task can open every file that its user can.
-    let unconfined = !matches!(isolation, Isolation::Full | Isolation::Namespaces | Isolation::Landlock);
+    let unconfined = !isolation.confines_files();
     let (isolation, projects, network) = (isolation.name(), sorted(allowed.projects.clone()), allowed.network);
     if !unconfined {
         tracing::info!(projects = projects.join(","), network, "accepting commands");
@@ -115,14 +116,18 @@ pub fn nvidia_gpus() -> Option<String> {
     output.status.success().then(|| gpus_in(&String::from_utf8_lossy(&output.stdout)))?
 }
 
+/// Turns `NVIDIA A100-SXM4-80GB` into `a100-sxm4-80gb`.
+pub(crate) fn gpu_model(name: &str) -> String {
+    let name = name.trim().to_lowercase().replace([' ', ':'], "-");
+    name.strip_prefix("nvidia-").unwrap_or(&name).into()
+}
+
 /// Parses lines such as `NVIDIA A100-SXM4-80GB, 81920`, where the memory is in MiB.
 fn gpus_in(text: &str) -> Option<String> {
     let mut counts: BTreeMap<(String, u32), u32> = BTreeMap::new();
     for line in text.lines() {
         let (name, mib) = line.rsplit_once(',')?;
-        let name = name.trim().to_lowercase().replace([' ', ':'], "-");
-        let model = name.strip_prefix("nvidia-").unwrap_or(&name).to_string();
-        *counts.entry((model, mib.trim().parse::<u32>().ok()?.checked_add(512)? / 1024)).or_default() += 1;
+        *counts.entry((gpu_model(name), mib.trim().parse::<u32>().ok()?.checked_add(512)? / 1024)).or_default() += 1;
     }
     let ((model, memory_gib), count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     Some(Gpus { model: &model, count, memory_gib }.to_string())

@@ -26,6 +26,11 @@ pub struct AgentConfig {
     pub kinds: Vec<String>,
     /// Whose commands to run. With `unconfined`, they run even if this machine cannot confine them.
     pub commands: CommandConsent,
+    /// Words to put before every command, such as `apptainer exec image.sif`.
+    pub launcher: Vec<String>,
+    /// Whether commands run at [`Isolation::Process`](crate::runner::Isolation::Process) whatever this machine supports,
+    /// which a container runtime as the launcher needs. They are then unconfined, so `commands` must allow that.
+    pub skips_command_sandbox: bool,
     /// Region that jobs can require; may be empty.
     pub region: String,
     pub gpu: Option<String>,
@@ -51,6 +56,8 @@ impl AgentConfig {
             hub: None,
             kinds: Vec::new(),
             commands: CommandConsent::default(),
+            launcher: Vec::new(),
+            skips_command_sandbox: false,
             region: String::new(),
             gpu: None,
             software: Vec::new(),

@@ -2,10 +2,10 @@
 
 #[path = "cli/backup.rs"]
 mod backup;
-#[path = "cli/consent.rs"]
-mod consent;
 #[path = "cli/complaints.rs"]
 mod complaints;
+#[path = "cli/consent.rs"]
+mod consent;
 #[path = "cli/daemon.rs"]
 mod daemon;
 #[path = "cli/deletion.rs"]

@@ -2,6 +2,7 @@
 //! a `no_std` crate cannot provide, such as files or external binaries.
 
 pub mod climate_pca;
+pub mod command;
 pub mod ffmpeg;
 pub mod null;
 
@@ -22,9 +23,15 @@ pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("cat_model", forge_kernels::cat_model::run),
 ];
 
-/// Readies the data directory of an agent that is starting: removes leftover scratch files and, once per process, finds
-/// out which sandbox works and whether ffmpeg runs in it.
+/// Returns the names of the built-in kinds. Commands have no kernel, because their executor belongs to one agent.
+pub fn kinds() -> Vec<&'static str> {
+    BUILT_IN.iter().map(|(kind, _)| *kind).chain([forge_adapters::command::KIND]).collect()
+}
+
+/// Readies the data directory of an agent that is starting: hides it from tasks, removes leftover scratch files and,
+/// once per process, finds out which sandbox works and whether ffmpeg runs in it.
 pub(crate) fn prepare(data: &Path) {
+    runner::hide(data);
     runner::sweep(data);
     ffmpeg::version_text(&data.join(runner::FOLDER));
 }

@@ -1,56 +1,117 @@
-//! The confined process: gives up its privileges, then runs the task.
+//! The confined process: gives up its privileges once, then runs one task after another.
 
+use super::message::{self, End, Order, Profile, Ready, Report};
 use super::platform;
-use super::request::{Context, Program, Report, Request, Task};
+use super::request::{Program, Task, on_path};
 use crate::executors::climate_pca;
+use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
+use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, geteuid, getuid, setrlimit, wait};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-/// Starts in the base of the scratch directory. Returns the exit code.
-pub fn main(argument: &str) -> i32 {
-    Report::respond(argument, run)
+/// A file that the agent has just written is busy while a child that another of its threads is starting has it open.
+const BUSY_RETRIES_MAX: u32 = 100;
+const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Starts in the base of the scratch directory, and runs until the supervisor kills it.
+pub fn main() -> io::Result<()> {
+    let supervisor = message::parent_socket()?;
+    let profile: Profile = message::receive(&supervisor)?;
+    let ready: Ready = confine(&profile).map_err(|error| error.to_string());
+    message::send(&supervisor, &ready)?;
+    ready.map_err(io::Error::other)?;
+    loop {
+        let Order { task, .. } = message::receive(&supervisor)?;
+        let report = match task {
+            Task::Probe => Report::new(End::Exited(0), false),
+            Task::Netcdf4 { variable, first } => {
+                Report::new(End::Exited(climate_pca::read_in_sandbox(variable.as_deref(), first)), false)
+            }
+            Task::Program(program) => run(&program, &profile)?,
+        };
+        message::send(&supervisor, &report)?;
+    }
 }
 
-fn run(request: &Request) -> io::Result<Report> {
+fn confine(profile: &Profile) -> io::Result<()> {
     // One byte more than the limit, so that a task that ignores `SIGXFSZ` is still found to have exceeded it.
-    let file_bytes_max = request.limits.scratch_bytes.map(|bytes| bytes.saturating_add(1));
+    let file_bytes_max = profile.limits.scratch_bytes.map(|bytes| bytes.saturating_add(1));
     for (resource, limit) in [(Resource::Core, Some(0)), (Resource::Fsize, file_bytes_max)] {
         if limit.is_some() {
             // This fails only if the limit is already lower.
             let _ = setrlimit(resource, Rlimit { current: limit, maximum: limit });
         }
     }
-    platform::confine(request.isolation, &request.task.readable())?;
+    platform::confine(profile)?;
     if getuid().is_root() || geteuid().is_root() {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));
     }
-    match &request.task {
-        Task::Probe => Ok(Report::Exited(0)),
-        Task::Netcdf4 { variable, first } => {
-            Ok(Report::Exited(climate_pca::read_in_sandbox(variable.as_deref(), *first)))
-        }
-        Task::Program(program) => {
-            let step = format!("run {} as user {}", program.path, getuid().as_raw());
-            run_program(program, request.isolation.has_namespaces()).context(&step)
-        }
-    }
+    Ok(())
 }
 
-fn run_program(program: &Program, is_init: bool) -> io::Result<Report> {
-    let mut command = Command::new(&program.path);
-    command.arg0(&program.name).args(&program.arguments).envs(program.environment.iter().cloned());
-    command.stdin(Stdio::null());
-    if !is_init {
-        // The program inherits this process's death signal.
-        return Err(command.exec());
-    }
-    // The first process of a PID namespace ignores most signals and has to reap orphans, which programs do not expect.
-    let child = Pid::from_child(&command.spawn()?);
-    loop {
-        if let Some((_, status)) = wait(WaitOptions::empty())?.filter(|(pid, _)| *pid == child) {
-            return Ok(Report::of(status));
+fn run(program: &Program, profile: &Profile) -> io::Result<Report> {
+    let is_command = profile.commands.is_some();
+    if is_command {
+        // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
+        for pipe in [io::stdout().as_fd(), io::stderr().as_fd()] {
+            let _ = (fcntl_setfl(pipe, OFlags::empty()), fchmod(pipe, Mode::from_raw_mode(0o600)));
         }
     }
+    // A process group of its own keeps `kill 0`, with which scripts stop their children, away from the runner.
+    let child = match spawn(program, is_command && cfg!(target_os = "linux")) {
+        Ok(child) => Pid::from_child(&child),
+        Err(error) => return Ok(Report::new(End::NotExecuted(error.raw_os_error()), true)),
+    };
+    // This process adopts the task's orphans, and has to reap them.
+    let status = loop {
+        match wait(WaitOptions::empty()) {
+            Ok(Some((pid, status))) if pid == child => break status,
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    };
+    let has_children = loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            other => break other.is_ok(),
+        }
+    };
+    Ok(Report::new(End::of(status), is_command && !has_children && platform::is_clean(profile)))
+}
+
+/// Starts a program as `execvp` would. `Command` could do the search, but would then use `fork`, which is slower.
+fn spawn(program: &Program, is_group_leader: bool) -> Result<Child, Errno> {
+    let path = if program.path.contains('/') {
+        PathBuf::from(&program.path)
+    } else {
+        let search_path = program.environment.iter().find(|(name, _)| name == "PATH").ok_or(Errno::NOENT)?;
+        Path::new(".").join(on_path(&program.path, &search_path.1).next().ok_or(Errno::NOENT)?)
+    };
+    let start = |command: &mut Command| {
+        command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(Stdio::null());
+        if is_group_leader {
+            command.process_group(0);
+        }
+        command.spawn().map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
+    };
+    for _ in 0..BUSY_RETRIES_MAX {
+        match start(Command::new(&path).arg0(&program.name)) {
+            Err(Errno::TXTBSY) => std::thread::sleep(BUSY_INTERVAL),
+            Err(Errno::NOEXEC) if is_text(&path) => return start(Command::new("/bin/sh").arg(&path)),
+            started => return started,
+        }
+    }
+    Err(Errno::TXTBSY)
+}
+
+/// Tells a script without a `#!` line from a binary for another system.
+fn is_text(path: &Path) -> bool {
+    let mut head = Vec::new();
+    File::open(path).and_then(|file| file.take(80).read_to_end(&mut head)).is_ok() && !head.contains(&0)
 }

@@ -1,4 +1,4 @@
-//! Runs code that parses a client's bytes in a sandbox, with limits on memory, scratch space and time.
+//! Runs a client's program, or code that parses a client's bytes, in a sandbox with limits on memory, disk and time.
 //!
 //! Confining a child between `fork` and `exec` needs `unsafe`, so the agent starts its own executable again, twice:
 //!
@@ -7,32 +7,43 @@
 //! ```
 //!
 //! * The *supervisor* is not confined and never reads a client's bytes. It enforces the limits, and kills all its
-//!   descendants when the task ends or its socket to the agent closes, which happens however the agent dies.
-//! * The *confined process* gives up its privileges, then runs the [`Task`].
+//!   descendants when a task leaves any behind or its socket to the agent closes, which happens however the agent dies.
+//! * The *confined process* gives up its privileges once, then runs each [`Task`] that it is sent.
 //!
-//! Both start with an empty environment. The operating guide describes what each [`Isolation`] level guarantees.
+//! Together they are a *runner*. Both start with an empty environment. [`Sandbox::run`] starts a runner for a single
+//! task, and a `Workspace` keeps one for the commands of a job. The operating guide describes what each
+//! [`Isolation`] level guarantees.
 
 mod confined;
 mod launch;
+mod message;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;
+mod process;
+pub(crate) mod readable;
 mod request;
 mod scratch;
 mod supervisor;
+pub(crate) mod tree;
 mod usage;
+mod workspace;
 
-pub(crate) use launch::killed;
 pub use launch::{LOG, STDOUT, Sandbox};
+pub(crate) use message::{End, Report, USER};
+pub(crate) use process::{Observer, killed};
+pub use readable::{grant, hide};
+pub(crate) use request::on_path;
 pub use request::{Isolation, Limits, Program, Task};
 pub use scratch::Scratch;
 pub(crate) use scratch::{FOLDER, split, sweep};
+pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
 
 use forge_kernels::host::Stop;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The first argument of a supervisor and of a confined process. The second one is the request.
+/// The argument of a supervisor and of a confined process.
 const SUPERVISE: &str = "--runner-supervise";
 const CONFINE: &str = "--runner-confine";
 
@@ -42,15 +53,14 @@ static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 /// Makes this executable the runner of the agents that it hosts. Call it first in `main`, before any thread starts.
 ///
 /// If the process was started as a runner, this does not return. Without a call to `init` or [`use_program`], agents
-/// do not offer `ffmpeg` and cannot read NetCDF-4 files.
+/// do not offer `ffmpeg`, and can neither run commands nor read NetCDF-4 files.
 pub fn init() {
-    let mut arguments = std::env::args_os().skip(1);
-    let main = match arguments.next() {
+    let main = match std::env::args_os().nth(1) {
         Some(role) if role == SUPERVISE => supervisor::main,
         Some(role) if role == CONFINE => confined::main,
         _ => return platform::own_executable().into_iter().for_each(use_program),
     };
-    std::process::exit(main(&arguments.next().unwrap_or_default().to_string_lossy()));
+    std::process::exit(i32::from(main().is_err()));
 }
 
 /// Uses another executable of the same build as the runner, such as `forge-runner`. Only the first call has an effect.
@@ -86,6 +96,6 @@ fn probe(program: &Path, folder: &Path) -> Result<Sandbox, String> {
         return Ok(sandbox);
     }
     let reason = reasons.join("; ");
-    tracing::warn!(reason, "no sandbox is available; this agent cannot run ffmpeg or read NetCDF-4 files");
+    tracing::warn!(reason, "no sandbox is available; this agent cannot run commands or ffmpeg, or read NetCDF-4 files");
     Err(reason)
 }

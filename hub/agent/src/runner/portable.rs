@@ -1,9 +1,9 @@
 //! Confinement on systems other than Linux, where the only level is [`Isolation::Process`].
 
+use super::message::{Profile, WORK};
 use super::request::Isolation;
-use super::scratch::WORK;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 pub fn own_executable() -> io::Result<PathBuf> {
     std::env::current_exe()
@@ -13,6 +13,11 @@ pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
     if isolation == Isolation::Process { Ok(()) } else { Err(io::Error::other("confinement requires Linux")) }
 }
 
-pub fn confine(_: Isolation, _readable: &[&Path]) -> io::Result<()> {
+pub fn confine(_: &Profile) -> io::Result<()> {
     std::env::set_current_dir(WORK)
+}
+
+/// A task's orphans cannot be found here, so a runner is never reused.
+pub fn is_clean(_: &Profile) -> bool {
+    false
 }

@@ -1,43 +1,11 @@
-//! What the agent asks of a runner, and what the runner reports back.
+//! What a runner can be asked to run, and under which restrictions.
 
+use super::readable;
 use forge_event::Resources;
-use rustix::process::WaitStatus;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// An environment variable of the agent that lists further paths that programs may read, separated by colons.
-const READABLE_VARIABLE: &str = "FORGE_SANDBOX_READ";
-const REPORT_BYTES_MAX: u64 = 64 << 10;
-
-/// What dynamically linked programs and shell scripts need, as far as it exists.
-const SYSTEM_PATHS: [&str; 21] = [
-    "/bin",
-    "/etc/alternatives",
-    "/etc/ld.so.cache",
-    "/gnu/store",
-    "/lib",
-    "/lib32",
-    "/lib64",
-    "/nix/store",
-    "/sbin",
-    "/sys/devices/system/cpu",
-    "/sys/devices/system/node",
-    "/usr/bin",
-    "/usr/lib",
-    "/usr/lib32",
-    "/usr/lib64",
-    "/usr/libexec",
-    "/usr/local/bin",
-    "/usr/local/lib",
-    "/usr/local/lib64",
-    "/usr/sbin",
-    "/usr/share",
-];
 
 /// The mechanisms that confine a task. At every level it is a separate process and does not run as root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -77,6 +45,11 @@ impl Isolation {
         matches!(self, Isolation::Full | Isolation::Landlock)
     }
 
+    /// Whether a task can open only the files that it was granted.
+    pub fn confines_files(self) -> bool {
+        self.has_namespaces() || self.has_landlock()
+    }
+
     pub fn has_seccomp(self) -> bool {
         self != Isolation::Process
     }
@@ -87,7 +60,7 @@ impl Isolation {
 pub struct Limits {
     /// Anonymous memory, resident or swapped.
     pub memory_bytes: Option<u64>,
-    /// The size of the scratch directory, not counting blobs.
+    /// The size of the scratch directory, not counting inputs.
     pub scratch_bytes: Option<u64>,
     /// Wall-clock time.
     pub time: Duration,
@@ -123,25 +96,19 @@ impl Task {
             Task::Netcdf4 { .. } => "the NetCDF-4 reader",
         }
     }
-
-    /// Returns the files and directories that the task may read and execute.
-    pub(super) fn readable(&self) -> Vec<&Path> {
-        let own: &[String] = if let Task::Program(program) = self { &program.readable } else { &[] };
-        let paths = SYSTEM_PATHS.into_iter().chain(own.iter().map(String::as_str));
-        paths.map(Path::new).filter(|path| path.exists()).collect()
-    }
 }
 
 /// A program of the agent's machine, and how to start it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Program {
     pub name: String,
-    /// Absolute, and without symbolic links.
+    /// Absolute, relative to the working directory, or a name to look up on the `PATH` in `environment`.
     pub path: String,
     pub arguments: Vec<String>,
     /// The complete environment.
     pub environment: Vec<(String, String)>,
-    /// Absolute paths that the program may read and execute, besides the system's programs and libraries.
+    /// Absolute paths that the program may read and execute, besides the system's programs and libraries. Only
+    /// [`Sandbox::run`](super::Sandbox::run) grants them; the paths of a workspace are fixed when it is created.
     pub readable: Vec<String>,
 }
 
@@ -151,17 +118,11 @@ impl Program {
     /// It may read the libraries that are installed next to it, and start later matches, as a wrapper script does.
     pub fn find(name: &str) -> Option<Program> {
         let search_path = std::env::var("PATH").ok()?;
-        let is_executable =
-            |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
-        let candidates = std::env::split_paths(&search_path).map(|folder| folder.join(name));
-        let matches: Vec<PathBuf> =
-            candidates.filter_map(|path| path.canonicalize().ok()).filter(is_executable).collect();
+        let matches: Vec<PathBuf> = on_path(name, &search_path).filter_map(|path| path.canonicalize().ok()).collect();
         let path = matches.first()?.to_str()?.to_owned();
         let prefixes = matches.iter().filter_map(|path| path.parent().filter(|bin| bin.ends_with("bin"))?.parent());
         let libraries = prefixes.flat_map(|prefix| [prefix.join("lib"), prefix.join("lib64")]);
-        let granted = std::env::var(READABLE_VARIABLE).unwrap_or_default();
-        let granted = std::env::split_paths(&granted).filter(|path| path.is_absolute());
-        let readable = libraries.chain(granted).chain(matches.iter().cloned());
+        let readable = libraries.chain(readable::granted()).chain(matches.iter().cloned());
         Some(Program {
             name: name.into(),
             path,
@@ -172,58 +133,9 @@ impl Program {
     }
 }
 
-/// The argument of a supervisor and of a confined process, as JSON.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Request {
-    pub task: Task,
-    pub isolation: Isolation,
-    pub limits: Limits,
-    /// The inode numbers of the blobs in the scratch directory.
-    pub blob_inodes: Vec<u64>,
-}
-
-/// How a task ended. A runner process writes this to its standard input, which is a socket to its parent.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Report {
-    Exited(i32),
-    Signalled(i32),
-    MemoryExceeded,
-    ScratchExceeded,
-    TimeExceeded,
-    /// The task did not start, for this reason.
-    NotStarted(String),
-}
-
-impl Report {
-    pub fn of(status: WaitStatus) -> Report {
-        status.terminating_signal().map_or(Report::Exited(status.exit_status().unwrap_or(-1)), Report::Signalled)
-    }
-
-    /// Reads a report, or returns `None` if the process ended without sending one.
-    pub fn read(source: impl Read) -> Option<Report> {
-        let mut text = Vec::new();
-        source.take(REPORT_BYTES_MAX).read_to_end(&mut text).ok()?;
-        serde_json::from_slice(&text).ok()
-    }
-
-    /// Parses `request`, passes it to `run`, and sends the report to the parent. Returns the process's exit code.
-    pub fn respond(request: &str, run: impl FnOnce(&Request) -> io::Result<Report>) -> i32 {
-        // The duplicate is closed on `exec`, so programs do not inherit it.
-        let Ok(mut parent) = io::stdin().as_fd().try_clone_to_owned().map(File::from) else { return 1 };
-        let request = serde_json::from_str(request).map_err(|error| io::Error::other(error.to_string()));
-        let report = request.context("parse the request").and_then(|request| run(&request));
-        let report = report.unwrap_or_else(|error| Report::NotStarted(error.to_string()));
-        i32::from(parent.write_all(&serde_json::to_vec(&report).expect("a report is JSON")).is_err())
-    }
-}
-
-/// Names the step that failed in an error.
-pub(super) trait Context<T> {
-    fn context(self, step: &str) -> io::Result<T>;
-}
-
-impl<T, E: std::fmt::Display> Context<T> for Result<T, E> {
-    fn context(self, step: &str) -> io::Result<T> {
-        self.map_err(|error| io::Error::other(format!("cannot {step}: {error}")))
-    }
+/// Returns the executable files called `name` in the directories of `search_path`.
+pub(crate) fn on_path(name: &str, search_path: &str) -> impl Iterator<Item = PathBuf> {
+    let is_executable =
+        |path: &Path| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
+    std::env::split_paths(search_path).map(move |folder| folder.join(name)).filter(move |path| is_executable(path))
 }

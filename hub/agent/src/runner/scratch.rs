@@ -2,6 +2,8 @@
 //!
 //! A task controls everything in it, so the agent opens only regular files there and never follows a link.
 
+use super::message::WORK;
+use super::tree;
 use crate::blobs::ShardBlobs;
 use crate::disk;
 use forge_event::Digest;
@@ -9,6 +11,7 @@ use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::Fault;
 use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -17,8 +20,6 @@ use std::path::{Path, PathBuf};
 
 /// The parent of all scratch directories, relative to the agent's data directory.
 pub const FOLDER: &str = "scratch";
-/// The working directory, relative to the base of a scratch directory.
-pub const WORK: &str = "work";
 const COPY_BYTES: u64 = 1 << 20;
 /// The agent's data structures for a file's contents take at most this multiple of its size.
 const PARSED_FACTOR: u64 = 4;
@@ -31,18 +32,7 @@ pub fn sweep(data: &Path) {
 }
 
 fn remove_tree(folder: &Path) {
-    let remove = || fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-    if remove().is_none() {
-        return;
-    }
-    // A task may have created directories that their owner cannot list.
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        folders.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|e| e.path()));
-    }
-    if let Some(error) = remove() {
+    if let Err(error) = tree::remove(rustix::fs::CWD, folder) {
         tracing::warn!(directory = %folder.display(), %error, "failed to remove scratch files");
     }
 }
@@ -89,8 +79,8 @@ impl Scratch {
         &self.base
     }
 
-    pub(super) fn blob_inodes(&self) -> Vec<u64> {
-        self.blob_inodes.borrow().clone()
+    pub(super) fn blob_inodes(&self) -> BTreeSet<u64> {
+        self.blob_inodes.borrow().iter().copied().collect()
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -260,7 +250,7 @@ fn copy(digest: &Digest, range: Range<u64>, file: &File, host: &mut dyn Host) ->
     Ok(())
 }
 
-fn unwritable(error: io::Error) -> Stop {
+pub(super) fn unwritable(error: io::Error) -> Stop {
     disk::fault("scratch-unwritable", "the scratch directory", &error).into()
 }
 

@@ -1,99 +1,164 @@
-//! The supervisor process: starts the confined process, enforces its limits, and leaves no descendant behind.
+//! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
-use super::request::{Context, Report, Request};
-use super::scratch::WORK;
+use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, TMP, WORK};
 use super::{CONFINE, platform, usage};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, setsid, wait};
-use std::io::{self, Read};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Bounds on the interval between memory samples. It starts short, so that the end of a short task is noticed early.
-const INTERVAL_MIN: Duration = Duration::from_millis(2);
-const INTERVAL_MAX: Duration = Duration::from_millis(20);
+/// The interval between memory samples. A sample would add noticeably to the cost of a shorter task.
+const INTERVAL: Duration = Duration::from_millis(20);
+/// The interval grows to this multiple of what a sample takes, but not beyond [`SLOW_INTERVAL_MAX`].
+const SAMPLE_COST_FACTOR: u32 = 20;
+const SLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Scratch space is measured less often, because it takes a walk of the directory.
 const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the confined process may take to finish a report that it has begun to send.
+const REPORT_DEADLINE: Duration = Duration::from_secs(1);
+const FIRST_INHERITED_FD: i32 = 3;
+const REAP_INTERVAL: Duration = Duration::from_micros(500);
 
-/// Runs in the base of the scratch directory. Returns the exit code.
-pub fn main(argument: &str) -> i32 {
-    Report::respond(argument, |request| supervise(request, argument))
-}
-
-fn supervise(request: &Request, argument: &str) -> io::Result<Report> {
-    let agent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    // Leave the agent's terminal, where Ctrl-C asks the agent to finish its shards.
-    setsid().context("start a session")?;
-    platform::prepare_supervisor(request.isolation)?;
-    let (reports, theirs) = UnixStream::pair()?;
-    let mut command = Command::new(platform::own_executable()?);
-    command.arg0("forge-runner").args([CONFINE, argument]).stdin(OwnedFd::from(theirs));
-    let child = Pid::from_child(&command.spawn().context("start the confined process")?);
-    drop(command);
-
-    let ended = watch(child, request, agent);
-    if !matches!(ended, Ok(Report::Exited(_) | Report::Signalled(_))) {
-        let _ = kill_process(child, Signal::KILL);
+/// Runs in the base of the scratch directory, until the agent closes its socket or a task leaves something behind.
+pub fn main() -> io::Result<()> {
+    let agent = message::parent_socket()?;
+    let mut confined = match Confined::start(message::receive(&agent)?) {
+        Ok(confined) => confined,
+        Err(error) => return message::send(&agent, &Ready::Err(error.to_string())),
+    };
+    let served = confined.serve(&agent);
+    confined.kill();
+    if !cfg!(target_os = "linux") {
+        // Descendants cannot be listed here, but most of them are in this process's group.
+        let _ = kill_process_group(getpid(), Signal::KILL);
     }
-    kill_descendants();
-    Ok(match ended? {
-        // The confined process reports for the program that it started, unless it became that program.
-        own @ (Report::Exited(_) | Report::Signalled(_)) => match Report::read(reports).unwrap_or(own) {
-            Report::Signalled(signal) if signal == Signal::XFSZ.as_raw() => Report::ScratchExceeded,
-            Report::Exited(_) if exceeds_scratch(request) => Report::ScratchExceeded,
-            report => report,
-        },
-        exceeded => exceeded,
-    })
+    served
 }
 
-/// Waits until `child` ends, a limit is exceeded or the agent closes its socket.
-fn watch(child: Pid, request: &Request, mut agent: UnixStream) -> io::Result<Report> {
-    let start = Instant::now();
-    let mut scratch_measured = start;
-    loop {
-        agent.set_read_timeout(Some((start.elapsed() / 8).clamp(INTERVAL_MIN, INTERVAL_MAX)))?;
-        match agent.read(&mut [0]) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            _ => return Err(io::Error::other("the agent abandoned the task")),
-        }
-        while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
-            if pid == child {
-                return Ok(Report::of(status));
+/// The confined process.
+struct Confined {
+    pid: Pid,
+    socket: UnixStream,
+    profile: Profile,
+    /// The CPU time of the tasks that have ended.
+    cpu_time: Duration,
+    is_reaped: bool,
+}
+
+impl Confined {
+    fn start(profile: Profile) -> io::Result<Confined> {
+        // Leave the agent's terminal, where Ctrl-C asks the agent to finish its shards.
+        setsid().context("start a session")?;
+        // Whatever started the agent may have left it open files, which no confinement would take from a task.
+        close_fds::set_fds_cloexec(FIRST_INHERITED_FD, &[]);
+        platform::prepare_supervisor(profile.isolation)?;
+        let (socket, theirs) = UnixStream::pair()?;
+        let mut command = Command::new(platform::own_executable()?);
+        command.arg0("forge-runner").arg(CONFINE).stdin(OwnedFd::from(theirs));
+        let pid = Pid::from_child(&command.spawn().context("start the confined process")?);
+        Ok(Confined { pid, socket, profile, cpu_time: Duration::ZERO, is_reaped: false })
+    }
+
+    fn serve(&mut self, agent: &UnixStream) -> io::Result<()> {
+        let ready = message::send(&self.socket, &self.profile).and_then(|()| message::receive::<Ready>(&self.socket));
+        message::send(agent, &ready.unwrap_or_else(|error| Err(format!("the confined process failed: {error}"))))?;
+        self.socket.set_read_timeout(Some(REPORT_DEADLINE))?;
+        loop {
+            let report = self.run(&message::receive(agent)?, agent)?;
+            message::send(agent, &report)?;
+            if !report.is_reusable {
+                return Ok(());
             }
         }
-        if request.limits.memory_bytes.is_some_and(|limit| usage::memory_bytes() > limit) {
-            return Ok(Report::MemoryExceeded);
+    }
+
+    fn run(&mut self, order: &Order, agent: &UnixStream) -> io::Result<Report> {
+        let start = Instant::now();
+        message::send(&self.socket, order)?;
+        let mut peak_memory_bytes = 0;
+        let Report { end, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
+        let duration = start.elapsed();
+        let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
+        let cpu_time = total.saturating_sub(std::mem::replace(&mut self.cpu_time, total));
+        if !is_reusable {
+            self.kill();
         }
-        if start.elapsed() > request.limits.time {
-            return Ok(Report::TimeExceeded);
-        }
-        if scratch_measured.elapsed() > SCRATCH_INTERVAL {
-            if exceeds_scratch(request) {
-                return Ok(Report::ScratchExceeded);
+        let end = match end {
+            End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::ScratchExceeded,
+            End::Exited(_) if self.exceeds_scratch(order) => End::ScratchExceeded,
+            end => end,
+        };
+        Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_reusable })
+    }
+
+    /// Waits until the task ends, a limit is exceeded or the agent closes its socket.
+    fn watch(&mut self, order: &Order, agent: &UnixStream, peak_memory_bytes: &mut u64) -> io::Result<Report> {
+        let (start, limits) = (Instant::now(), self.profile.limits);
+        let has_shared_memory = self.profile.commands.is_some() && self.profile.isolation.has_namespaces();
+        let (mut scratch_due, mut interval) = (start + SCRATCH_INTERVAL, INTERVAL);
+        loop {
+            let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], interval)?;
+            if has_input[0] {
+                return Err(io::Error::other("the agent abandoned the task"));
             }
-            scratch_measured = Instant::now();
+            if has_input[1] {
+                return message::receive(&self.socket).or_else(|_| Ok(Report::new(self.reap()?, false)));
+            }
+            let sampled = Instant::now();
+            *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid));
+            interval = (sampled.elapsed() * SAMPLE_COST_FACTOR).clamp(INTERVAL, SLOW_INTERVAL_MAX);
+            if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) {
+                return Ok(Report::new(End::MemoryExceeded, false));
+            }
+            if start.elapsed() > limits.time {
+                return Ok(Report::new(End::TimeExceeded, false));
+            }
+            let walked = Instant::now();
+            if walked > scratch_due {
+                if self.exceeds_scratch(order) {
+                    return Ok(Report::new(End::ScratchExceeded, false));
+                }
+                scratch_due = walked + SCRATCH_INTERVAL.max(walked.elapsed() * SAMPLE_COST_FACTOR);
+            }
         }
     }
-}
 
-fn exceeds_scratch(request: &Request) -> bool {
-    request.limits.scratch_bytes.is_some_and(|limit| usage::disk_bytes(Path::new(WORK), &request.blob_inodes) > limit)
-}
+    fn exceeds_scratch(&self, order: &Order) -> bool {
+        let Profile { limits, input_inodes, .. } = &self.profile;
+        let exceeds =
+            |limit: u64| usage::disk_bytes(&[WORK, HOME, TMP], input_inodes) > limit.saturating_add(order.input_bytes);
+        limits.scratch_bytes.is_some_and(exceeds)
+    }
 
-/// Kills and reaps all descendants. Orphans become children of this process, so none is left once it has no children.
-fn kill_descendants() {
-    loop {
-        for pid in usage::descendants() {
-            let _ = kill_process(pid, Signal::KILL);
+    /// Returns how the confined process ended, which is how its task did if it sent no report.
+    fn reap(&mut self) -> io::Result<End> {
+        // This does not change the status of a process that is already exiting.
+        let _ = kill_process(self.pid, Signal::KILL);
+        self.is_reaped = true;
+        let (_, status) = waitpid(Some(self.pid), WaitOptions::empty())?.ok_or(io::ErrorKind::NotFound)?;
+        Ok(End::of(status))
+    }
+
+    /// Kills and reaps all descendants. Orphans become children of this process, so none is left once it has no
+    /// children.
+    fn kill(&mut self) {
+        if !std::mem::replace(&mut self.is_reaped, true) {
+            let _ = kill_process(self.pid, Signal::KILL);
         }
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some(_)) => {}
-            Ok(None) => std::thread::sleep(INTERVAL_MIN),
-            Err(_) => return,
+        loop {
+            for pid in usage::descendants() {
+                let _ = kill_process(pid, Signal::KILL);
+            }
+            loop {
+                match wait(WaitOptions::NOHANG) {
+                    Ok(Some(_)) => {}
+                    Ok(None) => break std::thread::sleep(REAP_INTERVAL),
+                    Err(_) => return,
+                }
+            }
         }
     }
 }

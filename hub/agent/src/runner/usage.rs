@@ -4,18 +4,34 @@
 //! address space without using it.
 
 use rustix::process::{Pid, getpid};
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// What a process costs besides its own pages. Charging for it also limits the number of processes.
 const PROCESS_BYTES: u64 = 1 << 20;
-/// The fields of `/proc/PID/status` that count as memory. Pages of files do not, since the kernel can drop them.
-const MEMORY_FIELDS: [&str; 4] = ["RssAnon:", "RssShmem:", "VmSwap:", "VmPTE:"];
+/// The fields of `/proc/PID/status` for private and for shared memory. Pages of files do not count, since the kernel
+/// can drop them.
+const RESIDENT_FIELDS: [&[&str]; 2] = [&["RssAnon:", "VmSwap:", "VmPTE:"], &["RssShmem:"]];
+/// The same in `/proc/PID/smaps_rollup`, which divides each page among the processes that share it.
+const PROPORTIONAL_FIELDS: [&[&str]; 2] = [&["Pss_Anon:", "SwapPss:"], &["Pss_Shmem:"]];
+/// The unit of the times in `/proc/PID/stat`.
+const TICK: Duration = Duration::from_millis(10);
 /// What a directory entry costs besides its contents. Charging for it also limits the number of files.
-const ENTRY_BYTES: u64 = 4096;
+pub const ENTRY_BYTES: u64 = 4096;
 const ENTRIES_MAX: usize = 100_000;
+/// Enough for most of the files in `/proc` that are read here.
+const PROC_FILE_BYTES: usize = 4096;
+
+/// Reads a file in `/proc`. It claims to be empty, so `fs::read` would take it in many small parts.
+fn read_proc(path: impl AsRef<Path>) -> Option<String> {
+    let mut bytes = Vec::with_capacity(PROC_FILE_BYTES);
+    fs::File::open(path).ok()?.take(u64::MAX).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
 
 /// Returns all descendants of this process, parents first.
 pub fn descendants() -> Vec<Pid> {
@@ -23,7 +39,7 @@ pub fn descendants() -> Vec<Pid> {
     let mut visited = 0;
     while let Some(parent) = found.get(visited).copied() {
         for thread in fs::read_dir(format!("/proc/{}/task", parent.as_raw_pid())).into_iter().flatten().flatten() {
-            let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+            let children = read_proc(thread.path().join("children")).unwrap_or_default();
             found.extend(children.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)));
         }
         visited += 1;
@@ -31,26 +47,69 @@ pub fn descendants() -> Vec<Pid> {
     found.split_off(1)
 }
 
-/// Returns the memory that all descendants use.
-pub fn memory_bytes() -> u64 {
-    let of_process = |pid: Pid| {
-        // Ask the threads, because a process whose main thread has exited reports no memory.
-        let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten().flatten();
-        let statuses = threads.filter_map(|thread| fs::read(thread.path().join("status")).ok());
-        statuses.map(|status| memory_in(&String::from_utf8_lossy(&status))).find(|bytes| *bytes > 0).unwrap_or(0)
+/// Returns the memory that all descendants use, or `peak_bytes` if that is more.
+///
+/// The files in the `/dev/shm` of `mounter` count as shared memory, whether or not they are mapped.
+pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>) -> u64 {
+    let files = mounter.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
+    let file_bytes = files.map_or(0, |files| (files.f_blocks - files.f_bfree) * files.f_frsize);
+    let total = |processes: &[Pid], of_process: &dyn Fn(Pid) -> Option<[u64; 2]>| {
+        let add = |sum: [u64; 2], own: [u64; 2]| [sum[0] + own[0], sum[1] + own[1]];
+        let [private, shared] = processes.iter().filter_map(|pid| of_process(*pid)).fold([0, 0], add);
+        processes.len() as u64 * PROCESS_BYTES + private + shared.max(file_bytes)
     };
-    descendants().into_iter().map(|pid| PROCESS_BYTES + of_process(pid)).sum()
+    let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
+    let processes = descendants();
+    let bytes = total(&processes, &resident);
+    // Forked workers share most of their pages, which that sum counts once for each. The exact measure is much slower,
+    // and a single program below the confined process does not need it.
+    if bytes <= peak_bytes || processes.len() <= 2 {
+        return bytes.max(peak_bytes);
+    }
+    let proportional = |pid| memory_of(pid, "smaps_rollup", PROPORTIONAL_FIELDS).or_else(|| resident(pid));
+    total(&descendants(), &proportional).max(peak_bytes)
 }
 
-fn memory_in(status: &str) -> u64 {
-    let values = status.lines().filter_map(|line| MEMORY_FIELDS.iter().find_map(|field| line.strip_prefix(field)));
+/// Returns a process's private and shared bytes, or `None` if `file` does not have them.
+fn memory_of(pid: Pid, file: &str, fields: [&[&str]; 2]) -> Option<[u64; 2]> {
+    // Ask the threads, because a process whose main thread has exited reports no memory.
+    let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).ok()?.flatten();
+    let mut texts = threads.filter_map(|thread| read_proc(thread.path().join(file)));
+    texts.find_map(|text| {
+        let has_fields = text.lines().any(|line| line.starts_with(fields[0][0]));
+        has_fields.then(|| fields.map(|fields| bytes_in(&text, fields)))
+    })
+}
+
+fn bytes_in(text: &str, fields: &[&str]) -> u64 {
+    let values = text.lines().filter_map(|line| fields.iter().find_map(|field| line.strip_prefix(field)));
     values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() * 1024
 }
 
-/// Returns the size of everything below `folder` except the files with these inode numbers, or `u64::MAX` if a task has
-/// made that impossible to measure.
-pub fn disk_bytes(folder: &Path, excluded: &[u64]) -> u64 {
-    let (mut folders, mut bytes, mut count) = (vec![folder.to_owned()], 0u64, 0);
+/// Returns the CPU time of the processes that `confined` has reaped.
+pub fn reaped_cpu_time(confined: Pid) -> Duration {
+    cpu_times(confined)[1]
+}
+
+/// Returns the CPU time of all descendants of `confined`, alive or reaped.
+pub fn cpu_time(confined: Pid) -> Duration {
+    let alive = descendants().into_iter().filter(|pid| *pid != confined).flat_map(cpu_times);
+    reaped_cpu_time(confined) + alive.sum::<Duration>()
+}
+
+/// Returns the CPU time of a process and that of its reaped children. Source: proc_pid_stat(5), fields 14 to 17.
+fn cpu_times(pid: Pid) -> [Duration; 2] {
+    let stat = read_proc(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
+    // The second field is the process's name in parentheses, and may contain anything.
+    let fields = stat.rsplit(')').next().unwrap_or_default();
+    let mut times = fields.split_whitespace().skip(11).map(|ticks| TICK * ticks.parse::<u32>().unwrap_or(0));
+    [(); 2].map(|()| times.by_ref().take(2).sum())
+}
+
+/// Returns the size of everything below `folders` except the files and directories with these inode numbers, or
+/// `u64::MAX` if a task has made that impossible to measure.
+pub fn disk_bytes(folders: &[&str], excluded: &BTreeSet<u64>) -> u64 {
+    let (mut folders, mut bytes, mut count) = (Vec::from_iter(folders.iter().map(PathBuf::from)), 0u64, 0);
     while let Some(folder) = folders.pop() {
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
@@ -58,16 +117,15 @@ pub fn disk_bytes(folder: &Path, excluded: &[u64]) -> u64 {
             Err(_) => return u64::MAX,
         };
         for entry in entries.flatten() {
+            let Some(file) = entry.metadata().ok().filter(|file| !excluded.contains(&file.ino())) else { continue };
             count += 1;
             if count > ENTRIES_MAX {
                 return u64::MAX;
             }
-            let Ok(file) = entry.metadata() else { continue };
             if file.is_dir() {
                 folders.push(entry.path());
             }
-            let contents = if excluded.contains(&file.ino()) { 0 } else { file.len().max(file.blocks() * 512) };
-            bytes = bytes.saturating_add(contents).saturating_add(ENTRY_BYTES);
+            bytes = bytes.saturating_add(file.len().max(file.blocks() * 512)).saturating_add(ENTRY_BYTES);
         }
     }
     bytes

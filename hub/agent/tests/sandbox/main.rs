@@ -1,5 +1,11 @@
-//! Tests the sandbox with shell scripts, and the NetCDF-4 reader that runs in it.
+//! Tests the sandbox with shell scripts, and the commands and the NetCDF-4 reader that run in it.
 
+#[cfg(target_os = "linux")]
+mod commands;
+#[cfg(target_os = "linux")]
+mod escapes;
+#[cfg(target_os = "linux")]
+mod job;
 mod netcdf4;
 #[cfg(target_os = "linux")]
 mod runner;

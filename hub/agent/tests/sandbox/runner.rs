@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const WAIT: Duration = Duration::from_secs(120);
 const UNLIMITED: Limits = Limits { memory_bytes: None, scratch_bytes: None, time: WAIT };
 
-static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
+pub static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
     let works = |sandbox: &Sandbox| {
         let checked = sandbox.check(&std::env::temp_dir());
         checked.inspect_err(|reason| eprintln!("SKIPPED {}: {reason}", sandbox.isolation().name())).is_ok()
@@ -41,7 +41,7 @@ fn output(sandbox: &Sandbox, scratch: &Scratch, text: &str) -> Option<String> {
     (code == 0).then(|| scratch.text(STDOUT).expect("read the output"))
 }
 
-fn failure(ended: Result<i32, Stop>) -> (&'static str, String) {
+pub fn failure(ended: Result<impl std::fmt::Debug, Stop>) -> (&'static str, String) {
     match ended {
         Err(Stop::Failed { code, detail }) => (code, detail),
         other => panic!("expected a failure, got {other:?}"),
@@ -49,12 +49,12 @@ fn failure(ended: Result<i32, Stop>) -> (&'static str, String) {
 }
 
 /// Returns an argument for `sleep` that no other test uses.
-fn marker(test: u32) -> String {
+pub fn marker(test: u32) -> String {
     format!("100000{test}.{}", std::process::id())
 }
 
 /// Returns the processes that run `sleep` with this argument.
-fn sleepers(marker: &str) -> Vec<Pid> {
+pub fn sleepers(marker: &str) -> Vec<Pid> {
     let command = format!("sleep\0{marker}\0");
     let processes = fs::read_dir("/proc").expect("list processes").flatten();
     let found = processes.filter(|entry| fs::read(entry.path().join("cmdline")).is_ok_and(|c| c == command.as_bytes()));

@@ -143,7 +143,7 @@ pub enum AgentVerb {
         #[arg(long, value_name = "SIZE")]
         disk: Option<bytesize::ByteSize>,
         /// Accept only jobs of this kind (repeatable) [default: all]
-        #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::BUILT_IN.map(|(kind, _)| kind))]
+        #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds())]
         kinds: Vec<String>,
         #[command(flatten)]
         commands: agent::Commands,
@@ -420,7 +420,8 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             config.slots = slots.unwrap_or(config.slots);
             config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
             config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
-            (config.kinds, config.commands) = (kinds, commands.consent()?);
+            config.kinds = kinds;
+            commands.configure(&mut config)?;
             config.region = region.unwrap_or_default();
             config.gpu = gpu.or_else(forge_agent::capabilities::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
             config.software = software;

@@ -3,7 +3,7 @@
 use crate::fail::Failure;
 use crate::output;
 use clap::Args;
-use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored};
+use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_protocol::Token;
@@ -59,6 +59,7 @@ impl Lifecycle {
         if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
             return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
         }
+        token_file.iter().for_each(|file| runner::hide(file));
         let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
             None => token,
             Some((Ok(text), _)) => Some(text),
@@ -84,7 +85,7 @@ impl Lifecycle {
     }
 }
 
-/// Whose own programs an agent runs.
+/// Whose own programs an agent runs, and how.
 #[derive(Args)]
 pub struct Commands {
     /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
@@ -96,6 +97,15 @@ pub struct Commands {
     /// Run commands even if this machine cannot confine them; they can then access everything that their user can
     #[arg(long, requires = "allow_commands")]
     allow_unconfined: bool,
+    /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
+    #[arg(long, value_name = "PATH")]
+    sandbox_read: Vec<PathBuf>,
+    /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime needs --no-command-sandbox
+    #[arg(long, value_name = "WORDS", requires = "allow_commands")]
+    launcher: Option<String>,
+    /// Do not confine commands, so that a launcher such as 'apptainer exec image.sif' can start a container
+    #[arg(long, requires = "allow_unconfined")]
+    no_command_sandbox: bool,
 }
 
 fn project(text: &str) -> Result<String, &'static str> {
@@ -105,13 +115,20 @@ fn project(text: &str) -> Result<String, &'static str> {
 
 impl Commands {
     /// # Errors
-    /// A usage error if there are too many projects.
-    pub fn consent(self) -> Result<CommandConsent, Failure> {
-        let Commands { allow_commands: projects, allow_network: network, allow_unconfined: unconfined } = self;
+    /// A usage error if there are too many projects, or a path does not exist.
+    pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
+        let Commands { allow_commands: projects, allow_network: network, allow_unconfined: unconfined, .. } = self;
         if projects.len() > WORDS_MAX {
             return Err(Failure::usage(format!("`--allow-commands` can be given at most {WORDS_MAX} times")));
         }
-        Ok(CommandConsent { projects, network, unconfined })
+        for path in &self.sandbox_read {
+            path.metadata().map_err(|error| Failure::usage(format!("`--sandbox-read {}`: {error}", path.display())))?;
+            runner::grant(path);
+        }
+        config.commands = CommandConsent { projects, network, unconfined };
+        config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
+        config.skips_command_sandbox = self.no_command_sandbox;
+        Ok(())
     }
 }
 

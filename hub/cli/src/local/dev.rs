@@ -85,6 +85,7 @@ impl Dev {
     /// Fails if a node or an agent cannot start.
     pub async fn start(options: &DevOptions, context: &str) -> Result<Dev> {
         private_folder(&options.data).with_context(|| format!("creating {}", options.data.display()))?;
+        forge_agent::runner::hide(&options.data);
         let mut nodes = vec![start_node(options, 0, None).await?];
         let key = options.data.join("n1").join(ADMIN_KEY_FILE);
         let key = std::fs::read_to_string(&key).with_context(|| format!("reading {}", key.display()))?;

@@ -3,22 +3,24 @@
 mod mounts;
 mod seccomp;
 
-use super::request::{Context, Isolation};
-use super::scratch::WORK;
+use super::message::{Context, HOME, NOBODY, Profile, TMP, WORK};
+use super::request::Isolation;
 use landlock::{
     ABI, Access, AccessFs, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, RulesetStatus, Scope,
     path_beneath_rules,
 };
 use rustix::fs::Mode;
-use rustix::process::{self, Gid, Signal, Uid};
+use rustix::net::{AddressFamily, SocketType};
+use rustix::process::{self, DumpableBehavior, Gid, Signal, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets, UnshareFlags};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{fs, io};
 
-/// The user and group ID of `nobody`, as whom an agent started as root runs its tasks.
-const NOBODY: u32 = 65534;
-/// The devices that a task may read and write.
-const DEVICES: [&str; 4] = ["/dev/null", "/dev/random", "/dev/urandom", "/dev/zero"];
+/// The devices that every task may read and write.
+const DEVICES: [&str; 5] = ["/dev/full", "/dev/null", "/dev/random", "/dev/urandom", "/dev/zero"];
+const SHARED_MEMORY: &str = "/dev/shm";
+/// What a task may read of `/proc` outside a PID namespace, where the rest would expose the user's other processes.
+const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
 
@@ -42,16 +44,17 @@ pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
     unshare(UnshareFlags::NEWPID).context("create a PID namespace")
 }
 
-/// Enters a user namespace with unchanged IDs, and lets child processes inherit the right to mount.
+/// Enters a user namespace with unchanged IDs, and lets child processes inherit the rights to set up other namespaces.
 fn enter_user_namespace() -> io::Result<()> {
     let (user, group) = (process::geteuid().as_raw(), process::getegid().as_raw());
     unshare(UnshareFlags::NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    let sets = CapabilitySets { inheritable: CapabilitySet::SYS_ADMIN, ..thread::capabilities(None)? };
-    thread::set_capabilities(None, sets)?;
-    Ok(thread::configure_capability_in_ambient_set(CapabilitySet::SYS_ADMIN, true)?)
+    let inheritable = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN;
+    thread::set_capabilities(None, CapabilitySets { inheritable, ..thread::capabilities(None)? })?;
+    thread::configure_capability_in_ambient_set(CapabilitySet::SYS_ADMIN, true)?;
+    Ok(thread::configure_capability_in_ambient_set(CapabilitySet::NET_ADMIN, true)?)
 }
 
 #[expect(deprecated, reason = "`unshare` is unsound only with `UnshareFlags::FILES`, which is never passed")]
@@ -62,7 +65,8 @@ fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
 /// Confines this process and its future children, and moves it from the base of the scratch directory to [`WORK`].
 ///
 /// Paths are opened before the user changes, so the data directory may be anywhere and may be private.
-pub fn confine(isolation: Isolation, readable: &[&Path]) -> io::Result<()> {
+pub fn confine(profile: &Profile) -> io::Result<()> {
+    let isolation = profile.isolation;
     // If the machine runs out of memory, the kernel should kill a task rather than the agent.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     process::umask(Mode::from_raw_mode(0o022));
@@ -70,18 +74,17 @@ pub fn confine(isolation: Isolation, readable: &[&Path]) -> io::Result<()> {
     if is_root {
         std::os::unix::fs::chown(WORK, Some(NOBODY), Some(NOBODY)).context("hand the scratch directory to `nobody`")?;
     }
+    let is_offline = profile.commands.as_ref().is_some_and(|commands| !commands.has_network);
+    // Some machines allow every namespace but this one. Sockets are then denied, as they are without namespaces.
+    let has_loopback = isolation.has_namespaces() && is_offline && enter_private_network().is_ok();
     if isolation.has_namespaces() {
         unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC).context("create a mount namespace")?;
-        mounts::enter_private_root(readable)?;
+        mounts::enter_private_root(profile)?;
     }
     std::env::set_current_dir(WORK).context("enter the scratch directory")?;
-    if isolation.has_landlock() {
-        // Outside a PID namespace, /proc would expose the user's other processes.
-        let proc = if isolation.has_namespaces() { "/proc" } else { "/proc/cpuinfo" };
-        let readable = readable.iter().copied().chain([Path::new(proc)]);
-        if restrict_files(readable).context("apply the Landlock rules")? == RulesetStatus::NotEnforced {
-            return Err(io::Error::other("the kernel does not support Landlock"));
-        }
+    let enforce = || restrict_files(profile).context("apply the Landlock rules");
+    if isolation.has_landlock() && enforce()? == RulesetStatus::NotEnforced {
+        return Err(io::Error::other("the kernel does not support Landlock"));
     }
     if is_root {
         become_nobody().context("switch to the user `nobody`")?;
@@ -90,6 +93,9 @@ pub fn confine(isolation: Isolation, readable: &[&Path]) -> io::Result<()> {
     let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
     thread::set_capabilities(None, sets).context("drop capabilities")?;
     thread::set_no_new_privs(true).context("disable setuid programs")?;
+    // Tasks have the same user, and could otherwise reach this process's memory and socket through `/proc`.
+    process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")?;
+    process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
     // A change of user clears the death signal, so it is set afterwards.
     process::set_parent_process_death_signal(Some(Signal::KILL)).context("set the death signal")?;
     if isolation.has_namespaces() {
@@ -97,9 +103,40 @@ pub fn confine(isolation: Isolation, readable: &[&Path]) -> io::Result<()> {
         process::setsid().context("start a session")?;
     }
     if isolation.has_seccomp() {
-        seccomp::apply().context("install the seccomp filter")?;
+        let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
+        let allowed = seccomp::Allowed {
+            // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
+            permissions: profile.commands.is_some() && (isolation.has_namespaces() || is_root),
+            internet_sockets: has_sockets,
+            // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
+            unix_sockets: has_sockets && isolation.has_namespaces(),
+            runner_control: profile.commands.is_none(),
+        };
+        seccomp::apply(allowed).context("install the seccomp filter")?;
     }
     Ok(())
+}
+
+/// Whether the last task left nothing in the places that the agent cannot clean.
+pub fn is_clean(profile: &Profile) -> bool {
+    let is_empty = |folder| fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none());
+    !profile.isolation.has_namespaces() || is_empty(SHARED_MEMORY)
+}
+
+/// Enters a network namespace that has only a loopback interface, and brings that up. Source: rtnetlink(7).
+fn enter_private_network() -> io::Result<()> {
+    unshare(UnshareFlags::NEWNET)?;
+    let (loopback_index, up) = (1u32.to_ne_bytes(), (libc::IFF_UP as u32).to_ne_bytes());
+    let (kind, flags) = (libc::RTM_NEWLINK.to_ne_bytes(), (libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    // A `nlmsghdr` and an `ifinfomsg`, of 16 bytes each.
+    let request: [&[u8]; 8] = [&32u32.to_ne_bytes(), &kind, &flags, &[0; 8], &[0; 4], &loopback_index, &up, &up];
+    rustix::io::write(rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?, &request.concat())?;
+    Ok(())
+}
+
+fn devices(profile: &Profile) -> impl Iterator<Item = &str> {
+    let granted = profile.commands.iter().flat_map(|commands| &commands.devices);
+    DEVICES.into_iter().chain(granted.map(String::as_str)).filter(|device| fs::metadata(device).is_ok())
 }
 
 fn become_nobody() -> rustix::io::Result<()> {
@@ -109,13 +146,23 @@ fn become_nobody() -> rustix::io::Result<()> {
     thread::set_thread_res_uid(user, user, user)
 }
 
-/// Allows reading `readable`, and writing the working directory and [`DEVICES`].
-fn restrict_files<'a>(readable: impl Iterator<Item = &'a Path>) -> Result<RulesetStatus, RulesetError> {
+/// Allows reading the profile's paths, and writing its devices and the task's own directories.
+fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
+    let is_mounted = profile.isolation.has_namespaces();
+    // A private root contains only what may be read.
+    let readable: Vec<&str> =
+        if is_mounted { vec!["/"] } else { profile.readable.iter().map(String::as_str).chain(PROC_FILES).collect() };
+    let writable: Vec<String> = match (&profile.commands, is_mounted) {
+        (None, _) => Vec::new(),
+        // CUDA names its threads through `/proc`.
+        (Some(_), true) => vec![format!("../{HOME}"), format!("/{TMP}"), SHARED_MEMORY.into(), "/proc".into()],
+        (Some(_), false) => vec![format!("../{HOME}"), format!("../{TMP}")],
+    };
     let all = AccessFs::from_all(LANDLOCK);
     let ruleset = Ruleset::default().handle_access(all)?.scope(Scope::from_all(LANDLOCK))?.create()?;
     let ruleset = ruleset
         .add_rules(path_beneath_rules(readable, AccessFs::from_read(LANDLOCK)))?
-        .add_rules(path_beneath_rules(DEVICES, AccessFs::ReadFile | AccessFs::WriteFile))?
-        .add_rules(path_beneath_rules(["."], all))?;
+        .add_rules(path_beneath_rules(devices(profile), AccessFs::ReadFile | AccessFs::WriteFile | AccessFs::IoctlDev))?
+        .add_rules(path_beneath_rules(writable.iter().map(String::as_str).chain(["."]), all))?;
     Ok(ruleset.restrict_self()?.ruleset)
 }

@@ -1,66 +1,132 @@
 //! Builds a root directory that contains only what a task may see.
 
-use super::DEVICES;
-use crate::runner::request::Context;
-use crate::runner::scratch::WORK;
+use super::{SHARED_MEMORY, devices};
+use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, NOBODY, Profile, TMP, USER, WORK};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change, mount_remount, unmount,
 };
+use rustix::process::{getegid, geteuid};
+use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The mount point of the new root, in the base of the scratch directory.
 const ROOT: &str = "root";
+const RESTRICTED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+const SHARED_MEMORY_FILES_MAX: u32 = 16_384;
+const DEVICE_LINKS: [(&str, &str); 4] = [
+    ("/dev/fd", "/proc/self/fd"),
+    ("/dev/stdin", "/proc/self/fd/0"),
+    ("/dev/stdout", "/proc/self/fd/1"),
+    ("/dev/stderr", "/proc/self/fd/2"),
+];
 
-/// Replaces the root of this mount namespace with a read-only one, and moves there from the base of the scratch
-/// directory. It has `readable` and the devices at their usual paths, a private `/proc`, and the writable [`WORK`].
+/// Replaces the root of this mount namespace with a read-only one, and moves from the base of the scratch directory to
+/// [`MOUNTED_BASE`]. The root has the profile's paths and devices at their usual places, and a private `/proc`.
 ///
 /// The directories above those paths are new, so a task reaches a program even in a home directory that is private.
-pub fn enter_private_root(readable: &[&Path]) -> io::Result<()> {
-    let restricted = MountFlags::NOSUID | MountFlags::NODEV;
+pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).context("make mounts private")?;
+    let mount_points = mount_points().context("list the mounts")?;
     fs::create_dir_all(ROOT).context("create the root directory")?;
-    mount("tmpfs", ROOT, "tmpfs", restricted, c"mode=755,size=1m").context("mount the root directory")?;
+    mount("tmpfs", ROOT, "tmpfs", RESTRICTED, c"mode=755,size=1m").context("mount the root directory")?;
 
-    // Sorting puts each directory before its contents, which then need no mount of their own.
-    let mut paths = readable.to_vec();
-    paths.sort();
-    paths.dedup_by(|path, earlier| path.starts_with(earlier));
-    for path in paths {
-        bind_read_only(path, restricted).context(&format!("mount {}", path.display()))?;
+    bind(WORK, &inside(MOUNTED_BASE).join(WORK)).context("mount the scratch directory")?;
+    if let Some(commands) = &profile.commands {
+        add_command_files(commands, profile.limits.memory_bytes)?;
     }
-    for path in DEVICES.into_iter().chain([WORK]) {
-        bind(Path::new(path)).context(&format!("mount {path}"))?;
+    for path in &profile.readable {
+        bind_read_only(path, &mount_points).context(&format!("mount {path}"))?;
     }
-    let proc = Path::new(ROOT).join("proc");
-    fs::create_dir_all(&proc)?;
-    mount("proc", &proc, "proc", restricted | MountFlags::NOEXEC, None).context("mount /proc")?;
+    for path in devices(profile) {
+        bind(path, &inside(path)).context(&format!("mount {path}"))?;
+    }
+    for (link, target) in DEVICE_LINKS {
+        std::os::unix::fs::symlink(target, inside(link)).context(&format!("create {link}"))?;
+    }
+    fs::create_dir_all(inside("/proc"))?;
+    mount("proc", inside("/proc"), "proc", RESTRICTED | MountFlags::NOEXEC, None).context("mount /proc")?;
 
     // This stacks the old root on top of the new one, from where it is detached; see pivot_root(2).
     std::env::set_current_dir(ROOT)?;
     rustix::process::pivot_root(".", ".").context("change the root directory")?;
     unmount(".", UnmountFlags::DETACH).context("detach the old root directory")?;
-    std::env::set_current_dir("/")?;
-    mount_remount("/", MountFlags::BIND | MountFlags::RDONLY | restricted, "").context("make the root read-only")
+    std::env::set_current_dir(MOUNTED_BASE)?;
+    make_read_only(Path::new("/")).context("make the root read-only")
 }
 
-/// Mounts a file or directory at the same path below [`ROOT`], and returns the mount point.
-fn bind(path: &Path) -> io::Result<PathBuf> {
-    let target = Path::new(ROOT).join(path.strip_prefix("/").unwrap_or(path));
-    if path.is_dir() {
-        fs::create_dir_all(&target)?;
+/// Adds what users' programs expect of a system, and protects their inputs.
+fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io::Result<()> {
+    let base = inside(MOUNTED_BASE);
+    bind(HOME, &base.join(HOME)).context("mount the home directory")?;
+    bind(TMP, &inside(TMP)).context("mount /tmp")?;
+    for input in &commands.inputs {
+        let path = base.join(WORK).join(input);
+        let protect = || bind(Path::new(WORK).join(input), &path).and_then(|()| make_read_only(&path));
+        protect().context(&format!("mount the input `{input}`"))?;
+    }
+
+    // To tmpfs, a size of 0 means no limit.
+    let options = format!("mode=1777,size={},nr_inodes={SHARED_MEMORY_FILES_MAX}", memory_bytes.unwrap_or(0));
+    fs::create_dir_all(inside(SHARED_MEMORY))?;
+    mount("tmpfs", inside(SHARED_MEMORY), "tmpfs", RESTRICTED, CString::new(options)?.as_c_str())
+        .context("mount /dev/shm")?;
+
+    // The machine's own files may not have the user, who often comes from a directory service.
+    let (user, group) = if geteuid().is_root() { (NOBODY, NOBODY) } else { (geteuid().as_raw(), getegid().as_raw()) };
+    let users = format!("{USER}:x:{user}:{group}::{MOUNTED_BASE}/{HOME}:/bin/sh\nroot:x:0:0::/root:/bin/sh\n");
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    fs::create_dir_all(inside("/etc"))?;
+    fs::write(inside("/etc/passwd"), users)?;
+    fs::write(inside("/etc/group"), format!("{USER}:x:{group}:\nroot:x:0:\n"))?;
+    fs::write(inside("/etc/hosts"), format!("127.0.0.1 localhost {}\n::1 localhost\n", host.trim()))
+}
+
+/// Returns where a path of the new root is until it becomes the root.
+fn inside(path: &str) -> PathBuf {
+    Path::new(ROOT).join(path.trim_start_matches('/'))
+}
+
+/// Mounts a file or directory at `target`, which is created if necessary.
+fn bind(source: impl AsRef<Path>, target: &Path) -> io::Result<()> {
+    if source.as_ref().is_dir() {
+        fs::create_dir_all(target)?;
     } else if !target.exists() {
         fs::create_dir_all(target.parent().expect("the target is below the root"))?;
-        fs::File::create_new(&target)?;
+        fs::File::create_new(target)?;
     }
-    mount_bind_recursive(path, &target)?;
-    Ok(target)
+    Ok(mount_bind_recursive(source.as_ref(), target)?)
 }
 
-fn bind_read_only(path: &Path, mut flags: MountFlags) -> io::Result<()> {
-    let target = bind(path)?;
+fn bind_read_only(path: &str, mount_points: &[PathBuf]) -> io::Result<()> {
+    let (source, target) = (fs::canonicalize(path)?, inside(path));
+    bind(&source, &target)?;
+    make_read_only(&target)?;
+    // A remount does not extend to the mounts beneath it.
+    let beneath = mount_points.iter().filter(|point| **point != source);
+    for point in beneath.filter_map(|point| point.strip_prefix(&source).ok()) {
+        // A task cannot reach these either: the mount is covered by another, or belongs to another user.
+        let unreachable = [io::ErrorKind::NotFound, io::ErrorKind::InvalidInput, io::ErrorKind::PermissionDenied];
+        make_read_only(&target.join(point))
+            .or_else(|e| if unreachable.contains(&e.kind()) { Ok(()) } else { Err(e) })?;
+    }
+    Ok(())
+}
+
+fn make_read_only(mount_point: &Path) -> io::Result<()> {
+    let mut flags = MountFlags::BIND | MountFlags::RDONLY | RESTRICTED;
     // In a user namespace, a remount must keep the restrictions of the original mount.
-    flags.set(MountFlags::NOEXEC, statvfs(&target)?.f_flag.contains(StatVfsMountFlags::NOEXEC));
-    Ok(mount_remount(&target, MountFlags::BIND | MountFlags::RDONLY | flags, "")?)
+    flags.set(MountFlags::NOEXEC, statvfs(mount_point)?.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    Ok(mount_remount(mount_point, flags, "")?)
+}
+
+/// Source: proc_pid_mounts(5) and getmntent(3).
+fn mount_points() -> io::Result<Vec<PathBuf>> {
+    let table = fs::read("/proc/self/mounts")?;
+    let unescape = |path: &str| {
+        let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+        PathBuf::from(escapes.iter().fold(path.to_owned(), |path, (escape, plain)| path.replace(escape, plain)))
+    };
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(|line| line.split(' ').nth(1)).map(unescape).collect())
 }

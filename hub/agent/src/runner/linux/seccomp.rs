@@ -9,11 +9,18 @@ use std::collections::BTreeMap;
 const FCHMODAT2: i64 = 452;
 const SETXATTRAT: i64 = 463;
 
+/// What a runner's tasks may do that is otherwise denied.
+#[derive(Clone, Copy)]
+pub struct Allowed {
+    /// `chmod` and `truncate`.
+    pub permissions: bool,
+    pub internet_sockets: bool,
+    pub unix_sockets: bool,
+    /// Signalling the confined process and changing its scheduling, which the next task would inherit.
+    pub runner_control: bool,
+}
+
 const DENIED: &[i64] = &[
-    // The network, and services that listen on Unix sockets.
-    libc::SYS_socket,
-    libc::SYS_bind,
-    libc::SYS_connect,
     // Its operations bypass seccomp.
     libc::SYS_io_uring_setup,
     // Other processes.
@@ -21,25 +28,11 @@ const DENIED: &[i64] = &[
     libc::SYS_process_vm_readv,
     libc::SYS_process_vm_writev,
     libc::SYS_pidfd_getfd,
-    // Permissions, which Landlock does not control, and which protect the blobs in the scratch directory.
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_chmod,
-    libc::SYS_fchmod,
-    libc::SYS_fchmodat,
-    FCHMODAT2,
-    libc::SYS_setxattr,
-    libc::SYS_lsetxattr,
-    libc::SYS_fsetxattr,
-    SETXATTRAT,
-    // Older versions of Landlock do not control this either.
-    libc::SYS_truncate,
-    // Memory and disk space that the supervisor would miss.
-    libc::SYS_memfd_create,
+    // Memory that the supervisor would miss, and that would outlive its task.
     libc::SYS_shmget,
     libc::SYS_msgget,
     libc::SYS_semget,
     libc::SYS_mq_open,
-    libc::SYS_fallocate,
     // The user's keyrings.
     libc::SYS_add_key,
     libc::SYS_keyctl,
@@ -52,23 +45,81 @@ const DENIED: &[i64] = &[
     libc::SYS_unshare,
 ];
 
+/// Landlock does not control these (`truncate` only since Linux 6.2), and they could alter the blobs in the cache.
+const PERMISSIONS: &[i64] = &[
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_chmod,
+    libc::SYS_fchmod,
+    libc::SYS_fchmodat,
+    FCHMODAT2,
+    libc::SYS_truncate,
+];
+
+/// Access control lists are permissions too, and `fallocate` takes disk space faster than it is measured. Programs
+/// expect some file systems to lack both.
+const UNSUPPORTED: &[i64] =
+    &[libc::SYS_setxattr, libc::SYS_lsetxattr, libc::SYS_fsetxattr, SETXATTRAT, libc::SYS_fallocate];
+
+/// The flags of `clone3` are out of a filter's reach, and the supervisor would miss the memory of `memfd_create`.
+/// Programs expect some kernels to lack both.
+const MISSING: &[i64] = &[libc::SYS_clone3, libc::SYS_memfd_create];
+
+/// The calls whose first argument is the process that they affect.
+const CONTROL: [i64; 7] = [
+    libc::SYS_kill,
+    libc::SYS_tkill,
+    libc::SYS_tgkill,
+    libc::SYS_sched_setaffinity,
+    libc::SYS_sched_setattr,
+    libc::SYS_sched_setparam,
+    libc::SYS_sched_setscheduler,
+];
+
 /// Installs the filter for this thread and its future children.
-pub fn apply() -> Result<(), seccompiler::Error> {
-    let when = |argument, operator, value| {
-        SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?])
-    };
+pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
+    use SeccompCmpOp::{Eq, MaskedEq, Ne};
+    let condition =
+        |argument, operator, value| SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value);
+    let when = |argument, operator, value| SeccompRule::new(vec![condition(argument, operator, value)?]);
+    let always = |calls: &[i64]| BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
     let new_user = libc::CLONE_NEWUSER as u64;
-    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = DENIED.iter().map(|call| (*call, Vec::new())).collect();
-    rules.extend([
-        (libc::SYS_clone, vec![when(0, SeccompCmpOp::MaskedEq(new_user), new_user)?]),
+    let mut rules = always(DENIED);
+    rules.insert(libc::SYS_clone, vec![when(0, MaskedEq(new_user), new_user)?]);
+    // The limits of other processes.
+    rules.insert(libc::SYS_prlimit64, vec![when(0, Ne, 0)?]);
+    if !allowed.permissions {
+        rules.extend(always(PERMISSIONS));
+    }
+    if allowed.internet_sockets {
+        let families = [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter();
+        let families = families.chain(allowed.unix_sockets.then_some(libc::AF_UNIX));
+        let other_family = families.map(|family| condition(0, Ne, family as u64)).collect::<Result<_, _>>()?;
+        // The C library lists the network interfaces with `NETLINK_ROUTE`.
+        let other_netlink =
+            vec![condition(0, Eq, libc::AF_NETLINK as u64)?, condition(2, Ne, libc::NETLINK_ROUTE as u64)?];
+        rules.insert(libc::SYS_socket, vec![SeccompRule::new(other_family)?, SeccompRule::new(other_netlink)?]);
+    } else {
+        rules.extend(always(&[libc::SYS_socket, libc::SYS_bind, libc::SYS_connect]));
+    }
+    if !allowed.unix_sockets {
         // A datagram socket can send to any path. The mask matches `SOCK_DGRAM` and `SOCK_RAW`.
-        (libc::SYS_socketpair, vec![when(1, SeccompCmpOp::MaskedEq(0b110), 0b010)?]),
-        // The limits of other processes.
-        (libc::SYS_prlimit64, vec![when(0, SeccompCmpOp::Ne, 0)?]),
-    ]);
+        rules.insert(libc::SYS_socketpair, vec![when(1, MaskedEq(0b110), 0b010)?]);
+    }
+    if !allowed.runner_control {
+        let runner = u64::from(std::process::id());
+        for call in CONTROL {
+            rules.insert(call, vec![when(0, Eq, runner)?]);
+        }
+        // All processes of the user.
+        rules.entry(libc::SYS_kill).or_default().push(when(0, Eq, u64::from(u32::MAX))?);
+        // The first argument says whether the second is a process, a group or a user; only the first is allowed.
+        for (call, process) in [(libc::SYS_setpriority, 0), (libc::SYS_ioprio_set, 1)] {
+            rules.insert(call, vec![when(0, Ne, process)?, when(1, Eq, runner)?]);
+        }
+    }
     deny(rules, libc::EPERM)?;
-    // The flags of `clone3` are out of a filter's reach. On `ENOSYS`, the C library falls back to `clone`.
-    deny(BTreeMap::from([(libc::SYS_clone3, Vec::new())]), libc::ENOSYS)
+    deny(always(UNSUPPORTED), libc::EOPNOTSUPP)?;
+    deny(always(MISSING), libc::ENOSYS)
 }
 
 fn deny(mut rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<(), seccompiler::Error> {

@@ -1,0 +1,250 @@
+//! Executor for the `command` kind: runs a user's program in the sandbox, and collects what it leaves behind.
+//!
+//! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
+
+mod environment;
+mod gpus;
+mod idle;
+mod outputs;
+
+use crate::attempt::{Attempt, Log, Logs, Stream};
+use crate::config::AgentConfig;
+use crate::executor::Executor;
+use crate::runner::{self, Access, End, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
+use crate::{disk, machine};
+use environment::Environment;
+use forge_adapters::command::{
+    self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
+};
+use forge_event::JobId;
+use forge_kernels::host::{Host, Stop};
+use forge_projections::adapter::{Adapter, Fault};
+use gpus::Gpus;
+use idle::Idle;
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+/// Runs the commands of one agent. An agent whose owner allows commands registers it by itself.
+#[derive(Debug)]
+pub struct Commands {
+    sandbox: Sandbox,
+    scratch: PathBuf,
+    environment: Environment,
+    allows_network: bool,
+    cores: u32,
+    /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
+    scratch_bytes: u64,
+    gpus: Gpus,
+    /// The programs that running tasks and idle workspaces hold.
+    programs: Mutex<Vec<(Slice, Weak<Program>)>>,
+    idle: Idle<Key, (Workspace, Arc<Program>)>,
+}
+
+/// What a workspace is fixed to. Tasks with the same key can use it in turn.
+#[derive(PartialEq, Debug)]
+struct Key {
+    job: JobId,
+    program: Slice,
+    limits: Limits,
+    devices: Vec<String>,
+    /// The program's name if it is looked up on the `PATH`, which decides what else it may read.
+    name: Option<String>,
+    writable_folders: BTreeSet<String>,
+}
+
+/// Returns the sandbox in which an agent runs commands, if it has one.
+pub(crate) fn sandbox(config: &AgentConfig) -> Option<Sandbox> {
+    let strongest = runner::sandbox(&std::env::temp_dir()).ok()?;
+    Some(strongest.at(if config.skips_command_sandbox { Isolation::Process } else { strongest.isolation() }))
+}
+
+/// Adds the executor to an agent's registry, unless that has one for commands already.
+pub(crate) fn register(config: &mut AgentConfig) {
+    let is_missing = config.registry.find(command::KIND, command::Command.version()).is_none();
+    if let Some(sandbox) = sandbox(config).filter(|_| is_missing) {
+        config.registry = config.registry.clone().with(Commands::new(config, sandbox));
+    }
+}
+
+impl Commands {
+    /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
+    pub fn new(config: &AgentConfig, sandbox: Sandbox) -> Commands {
+        runner::hide(&config.data);
+        Commands {
+            sandbox,
+            scratch: config.data.join(runner::FOLDER),
+            environment: Environment::new(config.launcher.clone()),
+            allows_network: config.commands.network,
+            cores: config.slots.max(1),
+            scratch_bytes: config.disk_bytes - config.cache_bytes(),
+            gpus: Gpus::detect(config.gpu.as_deref()),
+            programs: Mutex::default(),
+            idle: Idle::new(config.slots.max(1) as usize),
+        }
+    }
+
+    fn program(&self, slice: &Slice, host: &dyn Host) -> Result<Arc<Program>, Fault> {
+        let programs = || self.programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || programs().iter().filter(|(known, _)| known == slice).find_map(|(_, held)| held.upgrade());
+        if let Some(program) = known() {
+            return Ok(program);
+        }
+        let loaded = Program::load(slice, host.blobs())?;
+        // Other tasks may have loaded it meanwhile.
+        Ok(known().unwrap_or_else(|| {
+            let (program, mut programs) = (Arc::new(loaded), programs());
+            programs.retain(|(_, held)| held.strong_count() > 0);
+            programs.push((*slice, Arc::downgrade(&program)));
+            program
+        }))
+    }
+
+    fn workspace(&self, key: &Key, program: &Program, host: &mut dyn Host) -> Result<Workspace, Stop> {
+        if let Some((workspace, _)) = self.idle.take(key) {
+            return Ok(workspace);
+        }
+        let mut readable = self.environment.readable(key.name.as_deref());
+        readable.extend(gpus::READABLE.iter().filter(|_| !key.devices.is_empty()).map(PathBuf::from));
+        let access = Access { readable, devices: key.devices.clone(), has_network: program.spec().network };
+        let inputs = SharedInputs { files: program.shared_inputs(), writable_folders: &key.writable_folders };
+        Workspace::new(&self.sandbox, &self.scratch, key.limits, access, inputs, host)
+    }
+
+    /// Turns a report into a result, and attaches the outputs.
+    fn conclude(
+        &self,
+        report: Report,
+        invocation: &Invocation,
+        workspace: &Workspace,
+        attempt: &Attempt,
+    ) -> Result<TaskResult, Stop> {
+        let mut outcome = match report.end {
+            End::Exited(code) => Outcome::Exited(code as u8),
+            End::Signalled(signal) => Outcome::Signalled(signal as u8),
+            End::MemoryExceeded => Outcome::OutOfMemory,
+            End::ScratchExceeded => Outcome::OutOfDisk,
+            End::TimeExceeded => Outcome::Timeout,
+            End::NotExecuted(errno) => {
+                return Err(self.environment.not_started(
+                    &invocation.argv[0],
+                    Errno::from_raw_os_error(errno),
+                    workspace,
+                ));
+            }
+        };
+        // What a failed program has written may help to find out why it failed.
+        if outcome != Outcome::OutOfDisk {
+            let (files, problem) = outputs::collect(workspace, &invocation.outputs)?;
+            attempt.attach(files);
+            outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
+        }
+        if !outcome.is_success() && outcome != Outcome::OutOfDisk && disk::is_full(&self.scratch) {
+            return Err(disk::full_fault("the task may have failed because of that").into());
+        }
+        // A tick of the CPU clock is longer than a short task.
+        let cpu_time = report.cpu_time.min(report.duration * machine::cores());
+        Ok(TaskResult {
+            outcome,
+            duration_ms: report.duration.as_micros().div_ceil(1000) as u64,
+            cpu_ms: cpu_time.as_millis() as u64,
+            peak_memory_bytes: report.peak_memory_bytes,
+            ..TaskResult::default()
+        })
+    }
+}
+
+impl Executor for Commands {
+    fn kind(&self) -> &str {
+        command::KIND
+    }
+
+    fn version(&self) -> u16 {
+        command::Command.version()
+    }
+
+    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
+        let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
+        let program = self.program(&payload.program, host)?;
+        let invocation = program.invocation(payload.task, host.blobs())?;
+        if invocation.network && !self.allows_network {
+            return Err(Stop::failed("network-not-allowed", "this agent was started without `--allow-network`"));
+        }
+        let gpus = self.gpus.assign(reserved.gpus)?;
+        let mut limits = Limits::new(reserved, Duration::from_millis(invocation.time_limit.0));
+        limits.scratch_bytes = limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0));
+        let key = Key {
+            job: lease.job,
+            program: payload.program,
+            limits,
+            devices: gpus.devices(),
+            name: invocation.argv.first().filter(|name| !name.contains('/')).cloned(),
+            writable_folders: writable_folders(program.shared_inputs(), &invocation),
+        };
+        let mut workspace = self.workspace(&key, &program, host)?;
+        invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
+
+        let cores = reserved.cores.clamp(1, self.cores);
+        let visible_gpus = gpus.names(self.sandbox.isolation().confines_files());
+        let process = self.environment.program(&invocation, lease, cores, visible_gpus, &workspace);
+        let logs = attempt_of(host)?.capture(invocation.log_limit);
+        let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
+        let result = TaskResult {
+            fields: fields(logs.of(Stream::Stdout))?,
+            memory_limit_bytes: reserved.memory_bytes,
+            ..self.conclude(report, &invocation, &workspace, attempt_of(host)?)?
+        };
+        if let Some(workspace) = workspace.reset() {
+            self.idle.put(key, (workspace, program));
+        }
+        Ok(result.encode())
+    }
+}
+
+fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
+    Attempt::of(host).ok_or_else(|| Stop::failed("no-attempt", "a command needs a host that provides an `Attempt`"))
+}
+
+/// Passes a running task's output to its logs, and stops it when its shard is cancelled.
+struct Capture<'a> {
+    logs: &'a Logs,
+    host: &'a mut dyn Host,
+}
+
+impl Observer for Capture<'_> {
+    fn tick(&mut self) -> Result<(), Stop> {
+        self.host.progress(0, 1)
+    }
+
+    fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
+        Ok(self.logs.of([Stream::Stdout, Stream::Stderr][stream]).append(bytes)?)
+    }
+}
+
+/// Returns the folders of the `shared` inputs that hold an output or an input of this task. `shared` is sorted by path.
+fn writable_folders(shared: &[InputFile], invocation: &Invocation) -> BTreeSet<String> {
+    let is_shared_folder = |folder: &&str| {
+        let prefix = format!("{folder}/");
+        shared.get(shared.partition_point(|file| file.path < prefix)).is_some_and(|file| file.path.starts_with(&prefix))
+    };
+    let outputs = invocation.outputs.iter().map(|pattern| pattern.as_str());
+    let paths = outputs.chain(invocation.inputs.iter().map(|file| file.path.as_str()));
+    paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
+}
+
+/// Returns the JSON object in the last line of `stdout`, if there is one.
+fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
+    let mut offset = stdout.written().saturating_sub(2 * FIELDS_BYTES_MAX as u64).max(stdout.omitted().end);
+    let (is_cut, mut tail) = (offset > 0, Vec::new());
+    while offset < stdout.written() {
+        let part = stdout.read(offset)?;
+        offset = part.offset + part.bytes.len() as u64;
+        tail.extend(part.bytes);
+    }
+    // The end of a longer line could look like an object too.
+    let start = if is_cut { tail.iter().position(|byte| b"\r\n".contains(byte)).unwrap_or(tail.len()) } else { 0 };
+    Ok(command::fields_of(&tail[start..]))
+}

@@ -1,0 +1,144 @@
+//! The messages between the agent, a supervisor and a confined process.
+//!
+//! Each runner process has a socket to its parent as its standard input. It receives a [`Profile`] and answers with
+//! [`Ready`]. Then it answers each [`Order`] with a [`Report`].
+
+use super::request::{Isolation, Limits, Task};
+use forge_adapters::encoding::{decode, encode};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::WaitStatus;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+/// Enough for a profile that names every input of a job.
+const MESSAGE_BYTES_MAX: u32 = 128 << 20;
+
+/// The user and group ID of `nobody`, as whom an agent started as root runs its tasks.
+pub const NOBODY: u32 = 65534;
+/// The name of a command's user.
+pub const USER: &str = "forge";
+/// The working directory, relative to the base of a scratch directory.
+pub const WORK: &str = "work";
+/// A command's home and temporary directories, which are next to [`WORK`].
+pub const HOME: &str = "home";
+pub const TMP: &str = "tmp";
+/// In a mount namespace, the directory that contains [`WORK`] and [`HOME`]. [`TMP`] is in the root.
+pub const MOUNTED_BASE: &str = "/task";
+
+/// How a runner confines itself. It applies to all of the runner's tasks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Profile {
+    pub isolation: Isolation,
+    pub limits: Limits,
+    /// Absolute paths that tasks may read and execute. None lies beneath another.
+    pub readable: Vec<String>,
+    /// The inode numbers of the files and directories in [`WORK`] that do not count as scratch space.
+    pub input_inodes: BTreeSet<u64>,
+    /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF-4 reader do.
+    pub commands: Option<CommandProfile>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommandProfile {
+    pub has_network: bool,
+    /// Further devices that tasks may read and write.
+    pub devices: Vec<String>,
+    /// The read-only files and directories in [`WORK`].
+    pub inputs: Vec<String>,
+}
+
+/// Whether the runner has confined itself, or else why not.
+pub type Ready = Result<(), String>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Order {
+    pub task: Task,
+    /// The size of the inputs that only this task has, which is added to the limit on scratch space.
+    pub input_bytes: u64,
+}
+
+/// How a task ended.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum End {
+    Exited(i32),
+    Signalled(i32),
+    MemoryExceeded,
+    ScratchExceeded,
+    TimeExceeded,
+    /// The program could not be executed, with this `errno`.
+    NotExecuted(i32),
+}
+
+impl End {
+    pub(super) fn of(status: WaitStatus) -> End {
+        status.terminating_signal().map_or(End::Exited(status.exit_status().unwrap_or(-1)), End::Signalled)
+    }
+}
+
+/// How a task ended and what it used. None of its processes is left.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Report {
+    pub end: End,
+    pub duration: Duration,
+    /// Counted in steps of 10 ms.
+    pub cpu_time: Duration,
+    /// The largest sample, or 0 if the task ended before the first.
+    pub peak_memory_bytes: u64,
+    /// Whether the runner accepts another task. If not, it exits.
+    pub(super) is_reusable: bool,
+}
+
+impl Report {
+    pub(super) fn new(end: End, is_reusable: bool) -> Report {
+        Report { end, duration: Duration::ZERO, cpu_time: Duration::ZERO, peak_memory_bytes: 0, is_reusable }
+    }
+}
+
+/// Returns the socket to the parent process. It is closed on `exec`, so programs do not inherit it.
+pub fn parent_socket() -> io::Result<UnixStream> {
+    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
+}
+
+pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    let body = encode(message);
+    socket.write_all(&[&(body.len() as u32).to_le_bytes(), body.as_slice()].concat())
+}
+
+pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
+    let mut length = [0; 4];
+    socket.read_exact(&mut length)?;
+    let length = u32::from_le_bytes(length);
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other(format!("a message of {length} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")));
+    }
+    let mut body = vec![0; length as usize];
+    socket.read_exact(&mut body)?;
+    decode(&body).ok_or_else(|| io::Error::other("malformed message"))
+}
+
+/// Waits at most `timeout` until one of `sources` can be read or is closed, and returns for which that is so.
+pub fn await_input(sources: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<Vec<bool>> {
+    let mut polled: Vec<PollFd<'_>> = sources.iter().map(|source| PollFd::new(source, PollFlags::IN)).collect();
+    let timeout = Timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos() as _ };
+    match poll(&mut polled, Some(&timeout)) {
+        Ok(_) | Err(Errno::INTR) => Ok(polled.iter().map(|source| !source.revents().is_empty()).collect()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Names the step that failed in an error.
+pub trait Context<T> {
+    fn context(self, step: &str) -> io::Result<T>;
+}
+
+impl<T, E: std::fmt::Display> Context<T> for Result<T, E> {
+    fn context(self, step: &str) -> io::Result<T> {
+        self.map_err(|error| io::Error::other(format!("cannot {step}: {error}")))
+    }
+}

@@ -1,0 +1,188 @@
+//! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
+
+use super::SUPERVISE;
+use super::message::{self, NOBODY, Order, Profile, Ready, Report};
+use forge_kernels::host::Stop;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use std::fs::File;
+use std::io::{self, PipeReader, Read};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+/// How often [`Observer::tick`] is called at least.
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a supervisor may take to kill its descendants.
+const STOP_DEADLINE: Duration = Duration::from_secs(10);
+const READ_BYTES: usize = 64 << 10;
+/// Enough reads to empty the largest pipe that an unprivileged process can ask for.
+const FINAL_READS_MAX: usize = 256;
+
+/// Follows a running task. An error from either method stops the task.
+pub trait Observer {
+    /// Is called every few milliseconds.
+    fn tick(&mut self) -> Result<(), Stop>;
+
+    /// Receives what the task wrote to its standard output (`stream` 0) or standard error (1).
+    fn output(&mut self, _stream: usize, _bytes: &[u8]) -> Result<(), Stop> {
+        Ok(())
+    }
+}
+
+impl<F: FnMut() -> Result<(), Stop>> Observer for F {
+    fn tick(&mut self) -> Result<(), Stop> {
+        self()
+    }
+}
+
+/// A supervisor and its confined process. Dropping it ends them and their task.
+#[derive(Debug)]
+pub struct Runner {
+    process: Child,
+    socket: UnixStream,
+    /// The standard output and error of all tasks, unless those go to files.
+    pipes: Vec<PipeReader>,
+    buffer: Vec<u8>,
+    is_reaped: bool,
+}
+
+impl Runner {
+    /// Starts `program` in the base of a scratch directory, and waits until it has confined itself.
+    ///
+    /// The tasks' standard output and error go to `files` if given, and otherwise to an [`Observer`].
+    pub fn start(
+        program: &Path,
+        base: &Path,
+        profile: &Profile,
+        files: Option<[File; 2]>,
+        observer: &mut dyn Observer,
+    ) -> Result<Runner, Stop> {
+        let spawned = Runner::spawn(program, base, files);
+        let mut runner =
+            spawned.map_err(|error| unavailable(format!("cannot start {}: {error}", program.display())))?;
+        message::send(&runner.socket, profile).map_err(lost)?;
+        runner.await_answer(observer)?;
+        message::receive::<Ready>(&runner.socket).map_err(lost)?.map_err(unavailable)?;
+        Ok(runner)
+    }
+
+    fn spawn(program: &Path, base: &Path, files: Option<[File; 2]>) -> io::Result<Runner> {
+        let mut pipes = Vec::new();
+        let mut pipe = || -> io::Result<OwnedFd> {
+            let (reader, writer) = io::pipe()?;
+            // A task can read from its own pipe, so bytes that were announced may be gone.
+            fcntl_setfl(&reader, OFlags::NONBLOCK)?;
+            if geteuid().is_root() {
+                // Otherwise a task could not open `/dev/stdout`.
+                let _ = std::os::unix::fs::fchown(&writer, Some(NOBODY), Some(NOBODY));
+            }
+            pipes.push(reader);
+            Ok(writer.into())
+        };
+        let [stdout, stderr] = match files {
+            Some(files) => files.map(OwnedFd::from),
+            None => [pipe()?, pipe()?],
+        };
+        let (socket, theirs) = UnixStream::pair()?;
+        let mut command = Command::new(program);
+        command.arg0("forge-runner").arg(SUPERVISE).env_clear().current_dir(base);
+        let process = command.stdin(OwnedFd::from(theirs)).stdout(stdout).stderr(stderr).spawn()?;
+        Ok(Runner { process, socket, pipes, buffer: vec![0; READ_BYTES], is_reaped: false })
+    }
+
+    /// Whether the runner accepts another task.
+    pub fn is_alive(&self) -> bool {
+        !self.is_reaped
+    }
+
+    /// Runs a task. None of its processes is left when this returns.
+    pub fn run(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
+        let report = self.exchange(order, observer);
+        if !report.as_ref().is_ok_and(|report| report.is_reusable) {
+            self.stop();
+        }
+        let report = report?;
+        for stream in 0..self.pipes.len() {
+            for _ in 0..FINAL_READS_MAX {
+                if !self.read(stream, observer)? {
+                    break;
+                }
+            }
+        }
+        Ok(report)
+    }
+
+    fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
+        message::send(&self.socket, order).map_err(lost)?;
+        self.await_answer(observer)?;
+        message::receive(&self.socket).map_err(|error| match self.stop() {
+            Some(signal) => killed("the runner", signal),
+            None => lost(error),
+        })
+    }
+
+    /// Waits until the supervisor sends a message or exits.
+    fn await_answer(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
+        loop {
+            let sources = Vec::from_iter([self.socket.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)));
+            let has_input = message::await_input(&sources, TICK_INTERVAL).map_err(lost)?;
+            if has_input[0] {
+                return Ok(());
+            }
+            for stream in (0..self.pipes.len()).filter(|stream| has_input[stream + 1]) {
+                self.read(stream, observer)?;
+            }
+            observer.tick()?;
+        }
+    }
+
+    /// Passes on what is in a pipe, and returns whether there was anything.
+    fn read(&mut self, stream: usize, observer: &mut dyn Observer) -> Result<bool, Stop> {
+        let Ok(bytes @ 1..) = self.pipes[stream].read(&mut self.buffer) else { return Ok(false) };
+        observer.output(stream, &self.buffer[..bytes]).map(|()| true)
+    }
+
+    /// Ends the supervisor and its descendants. Returns the signal that ended it, if any.
+    fn stop(&mut self) -> Option<i32> {
+        if std::mem::replace(&mut self.is_reaped, true) {
+            return None;
+        }
+        let _ = self.socket.shutdown(Shutdown::Write);
+        let _ = self.socket.set_read_timeout(Some(STOP_DEADLINE));
+        let _ = self.socket.read_to_end(&mut Vec::new());
+        // This kills what is left if the supervisor itself was killed. It has not been reaped, so its ID, which is also
+        // that of its group, cannot have been reused.
+        let _ = kill_process_group(Pid::from_child(&self.process), Signal::KILL);
+        let _ = self.process.kill();
+        self.process.wait().ok()?.signal()
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+pub fn unavailable(reason: String) -> Stop {
+    Stop::failed("sandbox-unavailable", reason)
+}
+
+/// Returns the failure of a task that was ended by a signal from outside its sandbox.
+pub(crate) fn killed(name: &str, signal: i32) -> Stop {
+    if signal != Signal::KILL.as_raw() {
+        return Stop::failed("killed", format!("{name} was terminated by signal {signal}"));
+    }
+    let detail =
+        format!("{name} was killed by SIGKILL while within its limits; the agent's machine may have run out of memory");
+    Stop::failed("killed", detail)
+}
+
+fn lost(error: io::Error) -> Stop {
+    unavailable(format!("the runner exited without a report: {error}"))
+}

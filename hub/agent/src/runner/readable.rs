@@ -1,0 +1,203 @@
+//! Decides which of the machine's files a task may read.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// An environment variable of the agent that lists further paths that programs may read, separated by colons.
+const READABLE_VARIABLE: &str = "FORGE_SANDBOX_READ";
+
+/// What dynamically linked programs and shell scripts need, as far as it exists.
+const SYSTEM: &str = "/bin /etc/alternatives /etc/ld.so.cache /gnu/store /lib /lib32 /lib64 /nix/store /sbin \
+    /sys/devices/system/cpu /sys/devices/system/node /usr/bin /usr/lib /usr/lib32 /usr/lib64 /usr/libexec \
+    /usr/local/bin /usr/local/lib /usr/local/lib64 /usr/sbin /usr/share";
+/// What compilers, TLS libraries and font libraries need in addition.
+const COMMANDS: &str = "/etc/crypto-policies /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs \
+    /etc/pki/tls/openssl.cnf /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem /etc/ssl/certs /etc/ssl/openssl.cnf \
+    /usr/include /var/cache/fontconfig /var/lib/ca-certificates /var/lib/ghostscript /var/lib/texmf";
+/// How the names of the entries of `/etc` begin that configure languages and libraries. The rest may hold secrets.
+const SETTINGS: &str = "ImageMagick OpenCL R ca-certificates debian_version fonts ghostscript java ld.so locale \
+    localtime magic matplotlibrc mime.types nsswitch.conf octave openmpi os-release papersize perl protocols python \
+    services terminfo texmf timezone";
+/// What name resolution needs.
+pub const NETWORK: [&str; 4] = ["/etc/gai.conf", "/etc/host.conf", "/etc/hosts", "/etc/resolv.conf"];
+/// What a task needs to look up its user outside a mount namespace.
+pub const USERS: [&str; 2] = ["/etc/group", "/etc/passwd"];
+/// What belongs to an installation besides its `bin`.
+const INSTALLATION: [&str; 6] = ["include", "lib", "lib64", "libexec", "pyvenv.cfg", "share"];
+/// A sandbox has its own versions of these.
+const REPLACED: [&str; 3] = ["/dev", "/proc", super::message::MOUNTED_BASE];
+const LINKS_MAX: usize = 16;
+
+static HIDDEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static GRANTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// Lets the programs in every sandbox that this process starts from now on read and execute a file or directory.
+pub fn grant(path: &Path) {
+    GRANTED.lock().unwrap_or_else(PoisonError::into_inner).extend(std::path::absolute(path));
+}
+
+/// Keeps a file or directory out of every sandbox that this process starts from now on, even if it lies beneath a
+/// readable path. It need not exist yet. An agent does this for its data directory.
+pub fn hide(path: &Path) {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
+    let resolved = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+    HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).extend(path.ancestors().find_map(resolved));
+}
+
+/// Returns the paths that the agent's owner has granted, or listed in its environment.
+pub fn granted() -> Vec<PathBuf> {
+    let granted = GRANTED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    granted.into_iter().chain(listed_in(READABLE_VARIABLE)).collect()
+}
+
+fn listed_in(variable: &str) -> Vec<PathBuf> {
+    std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()).filter(|path| path.is_absolute()).collect()
+}
+
+/// Returns what every command may read besides the system's programs: their settings, and the software that the agent's
+/// `PATH` and `LD_LIBRARY_PATH` lead to.
+pub fn for_commands() -> Vec<PathBuf> {
+    let is_setting = |name: &str| SETTINGS.split(' ').any(|start| name.starts_with(start));
+    let settings = fs::read_dir("/etc").into_iter().flatten().flatten();
+    let settings = settings.filter(|entry| entry.file_name().to_str().is_some_and(is_setting)).map(|e| e.path());
+    let programs = listed_in("PATH").into_iter().flat_map(|bin| installation(&bin));
+    let libraries = listed_in("LD_LIBRARY_PATH").into_iter().filter(|folder| !is_personal(folder));
+    let user_packages = python_user_base().map(|base| base.join("lib"));
+    let fixed = COMMANDS.split(' ').map(PathBuf::from);
+    fixed.chain(settings).chain(programs).chain(libraries).chain(user_packages).chain(granted()).collect()
+}
+
+/// Returns where `pip install --user` has put packages, if anywhere.
+pub fn python_user_base() -> Option<PathBuf> {
+    let base = std::env::home_dir()?.join(".local");
+    let mut libraries = fs::read_dir(base.join("lib")).ok()?.flatten();
+    libraries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"python")).then_some(base)
+}
+
+/// Returns the installations that a program on the agent's `PATH` links to, as those of pipx and Homebrew do.
+pub fn for_program(program: PathBuf) -> Vec<PathBuf> {
+    let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
+    let targets = std::iter::successors(Some(program), follow).skip(1).take(LINKS_MAX);
+    let needed = |target: PathBuf| match target.parent().filter(|bin| bin.ends_with("bin")) {
+        Some(bin) => installation(bin),
+        None => vec![target],
+    };
+    targets.flat_map(needed).collect()
+}
+
+/// Returns a directory of programs and what they need of its surroundings. That is rarely the whole parent directory,
+/// which for `~/.cargo/bin` has credentials, and for a virtual environment may be a project.
+fn installation(bin: &Path) -> Vec<PathBuf> {
+    let own = |bin: &Path| {
+        let mut paths = vec![bin.to_owned()];
+        match bin.parent().filter(|prefix| !is_personal(prefix)) {
+            // Version managers such as pyenv, and conda.
+            Some(prefix) if bin.ends_with("shims") || prefix.join("conda-meta").is_dir() => paths.push(prefix.into()),
+            // `~/.local/share` has the user's keyrings and documents.
+            Some(prefix) if prefix.ends_with(".local") => paths.push(prefix.join("lib")),
+            Some(prefix) if bin.ends_with("bin") => paths.extend(INSTALLATION.map(|name| prefix.join(name))),
+            _ => {}
+        }
+        paths.retain(|path| !is_personal(path));
+        paths
+    };
+    // A virtual environment names the `bin` of the interpreter that it was made from.
+    let settings = fs::read_to_string(bin.with_file_name("pyvenv.cfg")).unwrap_or_default();
+    let base = settings.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == "home");
+    [bin].into_iter().chain(base.map(|(_, bin)| Path::new(bin.trim()))).flat_map(own).collect()
+}
+
+/// Whether a directory is or contains the user's home directory or `/tmp`, which only the owner may grant.
+fn is_personal(folder: &Path) -> bool {
+    let Ok(folder) = folder.canonicalize() else { return false };
+    let personal = std::env::home_dir().into_iter().chain(["/tmp".into()]);
+    personal.filter_map(|path| path.canonicalize().ok()).any(|path| path.starts_with(&folder))
+}
+
+/// Returns what to grant so that the system's programs and `paths` can be read, but nothing that is hidden. All of it
+/// exists, and none of it lies beneath another.
+pub fn resolve(paths: impl Iterator<Item = PathBuf>) -> Vec<String> {
+    let mut hidden = Vec::from_iter(HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+    hidden.extend(REPLACED.map(PathBuf::from));
+    resolve_without(SYSTEM.split(' ').map(PathBuf::from).chain(paths), &hidden)
+}
+
+fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> Vec<String> {
+    let mut found = Vec::new();
+    for path in paths.filter(|path| path.is_absolute()) {
+        let Ok(real) = path.canonicalize() else { continue };
+        // Programs use the name with links, but inside another readable path that name is a link to the real one.
+        let is_plain = !path.components().any(|part| part == Component::ParentDir);
+        if path != real && is_plain && !REPLACED.iter().any(|replaced| path.starts_with(replaced)) {
+            add_visible(path, &real, hidden, &mut found);
+        }
+        add_visible(real.clone(), &real, hidden, &mut found);
+    }
+    // Sorting puts each directory before its contents.
+    found.sort();
+    found.dedup_by(|path, earlier| path.starts_with(earlier));
+    found.into_iter().filter_map(|path| path.into_os_string().into_string().ok()).collect()
+}
+
+/// Adds `path`, which resolves to `real`. Landlock cannot exclude part of a directory, so one that contains something
+/// hidden is replaced by its other entries.
+fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found: &mut Vec<PathBuf>) {
+    if hidden.iter().any(|hidden| real.starts_with(hidden)) {
+        return;
+    }
+    // A mount of all of `/tmp` would cover the task's own.
+    let must_split = |real: &Path| real == Path::new("/tmp") || hidden.iter().any(|hidden| hidden.starts_with(real));
+    if !must_split(real) {
+        return found.extend((real.is_dir() || real.is_file()).then_some(path));
+    }
+    for entry in fs::read_dir(real).into_iter().flatten().flatten() {
+        let Ok(target) = entry.path().canonicalize() else { continue };
+        // A mount follows links, so one that leaves the directory would grant more than the directory does.
+        if target == entry.path() || target.starts_with(real) && !must_split(&target) {
+            add_visible(path.join(entry.file_name()), &target, hidden, found);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    fn tree(folders: &str) -> (tempfile::TempDir, PathBuf) {
+        let base = tempfile::tempdir().expect("create a directory");
+        let root = base.path().canonicalize().expect("the directory exists");
+        folders.split(' ').for_each(|folder| fs::create_dir_all(root.join(folder)).expect("create a directory"));
+        (base, root)
+    }
+
+    fn visible(root: &Path, paths: Vec<PathBuf>, hidden: &[PathBuf]) -> String {
+        resolve_without(paths.into_iter(), hidden).join(" ").replace(&format!("{}/", root.display()), "")
+    }
+
+    #[test]
+    fn hidden_directories_are_cut_out_under_every_name() {
+        let (_base, root) = tree("opt/tool opt/var/agent/blobs opt/var/log outside");
+        for (link, target) in [("alias", "opt"), ("opt/key", "var/agent"), ("opt/out", "../outside"), ("opt/up", ".")] {
+            symlink(target, root.join(link)).expect("create a link");
+        }
+        let paths = vec![root.join("alias"), root.join("opt/var/agent/blobs")];
+        let found = visible(&root, paths, &[root.join("opt/var/agent")]);
+        assert_eq!(found, "alias/tool alias/var/log opt/tool opt/var/log");
+    }
+
+    #[test]
+    fn a_path_entry_grants_its_installation_but_not_its_neighbours() {
+        let (_base, root) = tree(
+            "project/bin project/lib project/secrets python/bin python/lib pyenv/shims pyenv/versions \
+             .local/bin .local/share",
+        );
+        let settings = format!("home = {}/python/bin\n", root.display());
+        fs::write(root.join("project/pyvenv.cfg"), settings).expect("write a file");
+        let paths = ["project/bin", "pyenv/shims", ".local/bin"].map(|bin| installation(&root.join(bin))).concat();
+        let expected = ".local/bin project/bin project/lib project/pyvenv.cfg pyenv python/bin python/lib";
+        assert_eq!(visible(&root, paths, &[]), expected);
+    }
+}

@@ -1,0 +1,153 @@
+//! What users' programs can rely on, at every isolation level that this machine supports.
+
+use super::job::{Job, script, with, with_namespaces};
+use super::runner::{SANDBOXES, failure, marker, sleepers};
+use forge_adapters::command::Outcome;
+use forge_agent::host::Stop;
+use forge_agent::runner::Program;
+use serde_json::json;
+
+#[test]
+fn a_script_reads_its_inputs_and_returns_its_outputs() {
+    let text = r#"#!/bin/sh
+        set -e
+        cat "$1" "$PWD/data/deep/a.csv" > data/joined.csv
+        mkdir plots && find data -type f | sort | xargs > plots/list
+        echo > "$HOME/x"; echo > "$TMPDIR/x"; echo warning > /dev/stderr
+        echo '{"score": 3}' > /dev/stdout"#;
+    let inputs = [("run.sh", text), ("data/deep/a.csv", "a"), ("data/1.own", "one "), ("data/2.own", "two ")];
+    let spec = json!({"argv": ["./run.sh", "{file}"], "each": [{"name": "file", "values": ["data/1.own", "data/2.own"]}],
+        "file_parameters": ["file"], "outputs": ["data/**", "plots"]});
+    for sandbox in &*SANDBOXES {
+        let job = Job::new(sandbox, spec.clone(), &inputs);
+        for (task, word) in [(0, "one"), (1, "two")] {
+            let (ended, level) = (job.run(task), sandbox.isolation());
+            assert_eq!((&ended.result.outcome, &*ended.stderr), (&Outcome::Exited(0), "warning\n"), "{level:?}");
+            assert_eq!(ended.result.fields.as_deref(), Some(r#"{"score": 3}"#), "{level:?}");
+            let list = format!("plots/list=data/{}.own data/deep/a.csv data/joined.csv", task + 1);
+            assert_eq!(ended.outputs, [format!("data/joined.csv={word} a"), list], "{level:?}");
+        }
+    }
+}
+
+#[test]
+fn the_environment_describes_the_reservation() {
+    let text = "echo $OMP_NUM_THREADS $OPENBLAS_NUM_THREADS $MKL_NUM_THREADS $GOMAXPROCS [$CUDA_VISIBLE_DEVICES] \
+        $FORGE_JOB $FORGE_TASK $FORGE_ATTEMPT $LAUNCHED [$CARGO_MANIFEST_DIR]";
+    let spec = with(script(text), "env", json!({"GOMAXPROCS": "9", "CUDA_VISIBLE_DEVICES": "0"}));
+    let launcher = ["env", "LAUNCHED=yes"].map(String::from);
+    let mut job = Job::configured(&SANDBOXES[0], spec, &[], |config| config.launcher = launcher.to_vec());
+    job.resources.cores = 3;
+    assert_eq!(job.run(5).stdout, "3 3 3 9 [] j7 5 1 yes []\n");
+}
+
+#[test]
+fn a_runner_is_reused_until_a_task_leaves_a_process() {
+    let marker = marker(4);
+    let text = format!("if [ {{n}} = 2 ]; then (setsid sleep {marker} &); fi; echo $PPID");
+    // Inside a PID namespace, every runner is process 1.
+    for sandbox in SANDBOXES.iter().filter(|sandbox| !sandbox.isolation().has_namespaces()) {
+        let job = Job::new(sandbox, script(&text), &[]);
+        let [first, second, third, fourth] = [0, 1, 2, 3].map(|task| job.run(task).stdout);
+        assert!(first == second && second == third && third != fourth, "{first} {second} {third} {fourth}");
+    }
+}
+
+#[test]
+fn no_process_survives_its_task() {
+    let marker = marker(5);
+    let text = format!(
+        "exec 3< <(setsid sh -c 'echo; exec sleep {marker}'); read <&3; [ {{n}} = 0 ] || {{ echo waiting; read <&3; }}"
+    );
+    for sandbox in &*SANDBOXES {
+        let (job, level) = (Job::new(sandbox, script(&text), &[]), sandbox.isolation());
+        assert_eq!((job.run(0).result.outcome, sleepers(&marker)), (Outcome::Exited(0), vec![]), "{level:?}");
+        let cancelled = job.try_run(1, &|printed| printed == "waiting\n" && sleepers(&marker).len() == 1);
+        assert_eq!((cancelled.err(), sleepers(&marker)), (Some(Stop::Cancelled), vec![]), "{level:?}");
+    }
+}
+
+#[test]
+fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
+    let text = "case {n} in 0) echo > out; exit 3;; 1) kill -SEGV $$;; 2) (setsid tail /dev/zero &); sleep 1000;; \
+        3) exec cat /dev/zero > $TMPDIR/big;; 4) ;; 5) mkdir out; cd out; touch $(seq 501);; *) echo fine > out;; esac";
+    for sandbox in &*SANDBOXES {
+        let mut job = Job::new(sandbox, with(script(text), "outputs", json!(["out"])), &[]);
+        (job.resources.memory_bytes, job.resources.scratch_bytes) = (32 << 20, 4 << 20);
+        let ended = [0, 1, 2, 3, 4, 5, 6].map(|task| job.run(task));
+        let expected = [
+            Outcome::Exited(3),
+            Outcome::Signalled(11),
+            Outcome::OutOfMemory,
+            Outcome::OutOfDisk,
+            Outcome::MissingOutput("out".into()),
+            Outcome::TooManyOutputs,
+            Outcome::Exited(0),
+        ];
+        assert_eq!(ended.each_ref().map(|ended| ended.result.outcome.clone()), expected, "{:?}", sandbox.isolation());
+        let exceeded = &ended[2].result;
+        assert!(exceeded.memory_limit_bytes == 32 << 20 && exceeded.peak_memory_bytes > 32 << 20, "{exceeded:?}");
+        assert_eq!([&ended[0].outputs[..], &ended[6].outputs[..]], [["out="], ["out=fine"]]);
+    }
+}
+
+#[test]
+fn a_task_that_exceeds_its_time_limit_is_stopped() {
+    let job = Job::new(&SANDBOXES[0], json!({"argv": ["sleep", "1000"], "time_limit": "1s"}), &[]);
+    assert_eq!(job.run(0).result.outcome, Outcome::Timeout);
+}
+
+#[test]
+fn a_long_log_keeps_its_head_and_tail() {
+    let spec = with(script("seq 100000; echo '{\"done\": true}'"), "log_limit", json!(4096));
+    let ended = Job::new(&SANDBOXES[0], spec, &[]).run(0);
+    assert!(ended.stdout.starts_with("1\n2\n") && ended.stdout.ends_with("\n100000\n{\"done\": true}\n"), "{ended:?}");
+    assert_eq!((ended.stdout.len(), ended.result.fields.as_deref()), (4096, Some("{\"done\": true}")));
+}
+
+#[test]
+fn a_program_that_cannot_start_is_named_with_the_fix() {
+    let inputs =
+        [("plain", "echo"), ("old.sh", "#!/opt/gone/python\n"), ("dos.sh", "#!/bin/sh\r\n"), ("bare.sh", "exit 4")];
+    let cases = [
+        ("no-such-program", "not on the agent's PATH; install it"),
+        ("old.sh", "use `./old.sh`"),
+        ("./simulate", "add `--input simulate`"),
+        ("./plain", "chmod +x plain"),
+        ("./old.sh", "interpreter \"/opt/gone/python\""),
+        ("./dos.sh", "Windows line endings"),
+        ("/opt/gone/tool", "--sandbox-read"),
+    ];
+    let names = Vec::from_iter(cases.iter().map(|(name, _)| *name).chain(["./bare.sh"]));
+    let job = Job::new(&SANDBOXES[0], json!({"argv": ["{p}"], "each": [{"name": "p", "values": names}]}), &inputs);
+    for (task, (name, fix)) in (0..).zip(cases) {
+        let (_, detail) = failure(job.try_run(task, &|_| false));
+        assert!(detail.starts_with(&format!("cannot run `{name}`: ")) && detail.contains(fix), "{detail}");
+    }
+    assert_eq!(job.run(7).result.outcome, Outcome::Exited(4), "a script without `#!` is for the shell");
+}
+
+/// The workers share the parent's 40 MiB, which fits into the limit only if it is counted once.
+const PYTHON: &str = "
+import multiprocessing, os, pwd, socket, tempfile, time
+ballast = b'x' * (40 << 20)
+context = multiprocessing.get_context('fork')
+with context.Pool(4) as pool, context.Manager() as manager:
+    print(pool.map(abs, [-1, -2]), manager.list([3]))
+with socket.create_server((socket.gethostname(), 0)) as server, tempfile.NamedTemporaryFile(dir='/tmp') as file:
+    socket.create_connection(server.getsockname()).close()
+    os.chmod(file.name, 0o755)
+print(pwd.getpwuid(os.getuid()).pw_dir == os.environ['HOME'])
+";
+
+#[test]
+fn python_with_multiprocessing_runs() {
+    let Some(sandbox) = with_namespaces().next().filter(|_| Program::find("python3").is_some()) else {
+        return eprintln!("SKIPPED: needs namespaces and python3");
+    };
+    let mut job = Job::new(sandbox, json!({"argv": ["python3", "sim.py"]}), &[("sim.py", PYTHON)]);
+    job.resources.memory_bytes = 128 << 20;
+    let ended = job.run(0);
+    assert_eq!((&ended.result.outcome, &*ended.stdout), (&Outcome::Exited(0), "[1, 2] [3]\nTrue\n"), "{ended:?}");
+    assert!(ended.result.cpu_ms > 0, "{ended:?}");
+}

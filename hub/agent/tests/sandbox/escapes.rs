@@ -1,0 +1,175 @@
+//! Attacks from inside a command, at every isolation level that claims to withstand them.
+
+use super::job::{Job, confining, script, with, with_namespaces};
+use super::runner::{SANDBOXES, failure};
+use forge_adapters::command::Outcome;
+use forge_agent::runner;
+use serde_json::json;
+use std::fs::{self, Permissions};
+use std::net::TcpListener;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+
+fn open_to_all(path: &Path) {
+    fs::set_permissions(path, Permissions::from_mode(0o777)).expect("let everyone in");
+}
+
+/// Returns a script that prints each of `attacks` that succeeds.
+fn attempts(attacks: &[&str]) -> String {
+    Vec::from_iter(attacks.iter().map(|attack| format!("({attack}) >&2 && cat <<'END'\n{attack}\nEND\n"))).concat()
+}
+
+#[test]
+fn hidden_files_stay_hidden_beneath_a_readable_path() {
+    let granted = tempfile::tempdir().expect("create a directory");
+    let (root, data) = (granted.path(), granted.path().join("var/agent"));
+    fs::create_dir_all(&data).expect("create a directory");
+    for file in [root.join("public"), data.join("key")] {
+        fs::write(&file, "text").expect("write a file");
+        file.ancestors().take_while(|path| path.starts_with(root)).for_each(open_to_all);
+    }
+    std::os::unix::fs::symlink(&data, root.join("link")).expect("create a link");
+    runner::grant(root);
+    let attacks = [
+        "cat $R/public",
+        "echo > $R/public",
+        "chmod 0 $R/public",
+        "cat $R/var/agent/key",
+        "ls $R/var/agent",
+        "cat $R/link/key",
+        "ln $R/public mine",
+        "cat /proc/$PPID/root$R/var/agent/key",
+        "cat /etc/shadow",
+    ];
+    let spec = with(script(&attempts(&attacks)), "env", json!({"R": root.to_str()}));
+    for sandbox in confining() {
+        let ended = Job::configured(sandbox, spec.clone(), &[], |config| config.data.clone_from(&data)).run(0);
+        assert_eq!(ended.stdout, "cat $R/public\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn a_task_sees_nothing_of_the_previous_one() {
+    let places = ". $HOME $TMPDIR $([ $PPID = 1 ] && echo /dev/shm)";
+    let litter = "mkdir -p $d/a/b; echo > $d/a/b/c; ln -s / $d/link; (umask 777; mkdir $d/locked); chmod 0 $d/a $d";
+    let text = format!("find {places} | sort; for d in {places}; do {litter}; done");
+    for sandbox in &*SANDBOXES {
+        // `/dev/shm` would end the runner each time, so every other job leaves it alone.
+        for text in [text.clone(), text.replace("/dev/shm", "")] {
+            let job = Job::new(sandbox, script(&text), &[("in/put", "text")]);
+            let [first, second] = [0, 1].map(|task| job.run(task).stdout);
+            assert!(first.contains("./in/put") && first == second, "{:?}: {first} / {second}", sandbox.isolation());
+        }
+    }
+}
+
+#[test]
+fn inputs_are_intact_for_the_next_task() {
+    let attack = "for f in top in/put run.sh; do chmod 777 in $f; echo bad >> $f; ln $f link; echo bad >> link; \
+        rm -f link; [ {n} = 0 ] || { rm -f $f; echo bad > $f; }; done; [ {n} -lt 2 ] || { mv in out; mkdir in; }";
+    let inputs = [("top", "a"), ("in/put", "b"), ("run.sh", "c")];
+    for sandbox in confining() {
+        let job = Job::new(sandbox, script(&format!("cat top in/put run.sh; {attack}")), &inputs);
+        assert_eq!([0, 1, 2, 3].map(|task| job.run(task).stdout), ["abc"; 4], "{:?}", sandbox.isolation());
+    }
+}
+
+#[test]
+fn the_runner_is_out_of_reach() {
+    let attacks = [
+        "kill -KILL $PPID",
+        "kill -STOP $PPID",
+        "cat /proc/$PPID/environ",
+        "ls /proc/$PPID/fd",
+        "echo > /proc/$PPID/fd/0",
+        "renice -n 19 -p $PPID",
+        "taskset -p 1 $PPID",
+        "prlimit --pid $PPID --nofile=0",
+        "echo >&3",
+        "unshare -Ur true",
+        "[ $UID = 0 ]",
+        "true",
+    ];
+    for sandbox in confining() {
+        let ended = Job::new(sandbox, script(&attempts(&attacks)), &[]).run(0);
+        assert_eq!(ended.stdout, "true\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn files_that_the_agent_inherited_are_closed() {
+    // A duplicate stays open across `exec`.
+    let inherited = rustix::io::dup(tempfile::tempfile().expect("create a file")).expect("duplicate the descriptor");
+    let spec = script(&format!("echo >&{}", inherited.as_raw_fd()));
+    for sandbox in &*SANDBOXES {
+        let ended = Job::new(sandbox, spec.clone(), &[]).run(0);
+        assert!(ended.stderr.contains("Bad file descriptor"), "{:?}: {ended:?}", sandbox.isolation());
+    }
+}
+
+#[test]
+fn outputs_never_lead_outside_the_folder() {
+    let text = "case {n} in 0) mkdir out; ln -s /etc/passwd out/passwd;; 1) ln -s /etc out;; 2) mkdir out; mkfifo out/passwd;; \
+        3) mkdir -p out/passwd; touch out/passwd/$'\\e[2J';; 4) mkdir -p out/passwd; ln -s ../../.. out/passwd/up;; esac";
+    for sandbox in &*SANDBOXES {
+        let job = Job::new(sandbox, with(script(text), "outputs", json!(["out/passwd"])), &[]);
+        for (task, name) in (0..).zip(["out/passwd", "out", "out/passwd", "out/passwd/?[2J", "out/passwd/up"]) {
+            let ended = job.run(task);
+            assert_eq!((ended.result.outcome, ended.outputs), (Outcome::UnsafeOutput(name.into()), vec![]));
+        }
+    }
+}
+
+#[test]
+fn the_network_needs_both_the_job_and_the_owner() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a socket");
+    let spec = script(&format!("echo > /dev/tcp/localhost/{}", listener.local_addr().expect("an address").port()));
+    for sandbox in confining() {
+        let run = |is_asked: bool, is_allowed| {
+            let spec = with(spec.clone(), "network", is_asked.into());
+            let job = Job::configured(sandbox, spec, &[], |config| config.commands.network = is_allowed);
+            job.try_run(0, &|_| false).map(|ended| ended.result.outcome.is_success())
+        };
+        assert_eq!([run(false, true), run(true, true)], [Ok(false), Ok(true)], "{:?}", sandbox.isolation());
+        assert_eq!(failure(run(true, false)).0, "network-not-allowed");
+    }
+}
+
+#[test]
+fn the_machines_unix_sockets_are_out_of_reach_even_with_the_network() {
+    if runner::Program::find("perl").is_none() {
+        return eprintln!("SKIPPED: needs perl");
+    }
+    let folder = tempfile::tempdir().expect("create a directory");
+    let path = folder.path().join("docker.sock");
+    let _listener = UnixListener::bind(&path).expect("bind a socket");
+    [folder.path(), &path].into_iter().for_each(open_to_all);
+    let connect = "socket(S, AF_UNIX, SOCK_STREAM, 0) && connect(S, sockaddr_un(shift)) or exit 7";
+    let spec = json!({"argv": ["perl", "-MSocket", "-e", connect, path.to_str()], "network": true});
+    for sandbox in &*SANDBOXES {
+        let ended = Job::configured(sandbox, spec.clone(), &[], |config| config.commands.network = true).run(0);
+        let expected = Outcome::Exited(if sandbox.isolation().has_seccomp() { 7 } else { 0 });
+        assert_eq!(ended.result.outcome, expected, "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn shared_memory_counts_against_the_limit() {
+    for sandbox in with_namespaces() {
+        let mut job = Job::new(sandbox, script("cat /dev/zero > /dev/shm/big; sleep 1000"), &[]);
+        job.resources.memory_bytes = 16 << 20;
+        assert_eq!(job.run(0).result.outcome, Outcome::OutOfMemory, "{:?}", sandbox.isolation());
+    }
+}
+
+#[test]
+fn an_agent_that_stops_leaves_no_files() {
+    for sandbox in with_namespaces() {
+        let job = Job::new(sandbox, script("true"), &[("in/put", "text")]);
+        job.run(0);
+        let data = job.stop();
+        assert_eq!(fs::read_dir(data.path().join("scratch")).expect("list the directory").count(), 0);
+    }
+}
