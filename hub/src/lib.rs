@@ -5,6 +5,7 @@
 //!
 //! * [`node`]: configuration, the data directory, startup and shutdown
 //! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
+//! * [`job_files`]: the output files of finished jobs, which later jobs read
 //! * [`retention`]: the deletion of what has expired
 //! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
@@ -19,6 +20,7 @@ pub mod cluster;
 pub mod dispatcher;
 pub mod handle;
 pub mod ingress;
+pub mod job_files;
 pub mod node;
 pub mod planner;
 pub mod retention;

@@ -71,7 +71,9 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
 /// Returns the deletions of the jobs that ended, and the uploads that were last used, by their project's cutoff.
 fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -> io::Result<Vec<Event>> {
     let mut found: Vec<Event> = Vec::new();
-    for (ended_at, job) in world.jobs.settled() {
+    let dependencies = world.jobs.dependencies();
+    let is_unneeded = |job: JobId| dependencies.dependents(job).next().is_none();
+    for (ended_at, job) in world.jobs.settled().filter(|(_, job)| is_unneeded(*job)) {
         let project = world.jobs[job].project();
         if cutoffs.get(&project).is_some_and(|cutoff| ended_at <= *cutoff) {
             found.push(JobDeleted { project, job, ended_at }.into());
@@ -79,8 +81,10 @@ fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -
     }
     hub.retired().scan(|retired| {
         for (&project, &cutoff) in cutoffs {
-            let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX)?.into_iter();
-            let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none());
+            // Jobs that others depend on stay, and must not hide those that ended after them.
+            let needed_max = world.jobs.load(project).dependency_count as usize;
+            let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX + needed_max)?.into_iter();
+            let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none() && is_unneeded(*job)).take(EXPIRED_MAX);
             found.extend(jobs.map(|(ended_at, job)| Event::from(JobDeleted { project, job, ended_at })));
             let unused = world.tenants.blobs().unused(project).take_while(|(used_at, _)| *used_at <= cutoff);
             found.extend(unused.take(EXPIRED_MAX).map(|(_, digest)| Event::from(BlobDeleted { project, digest })));

@@ -4,9 +4,11 @@
 //! adapters are in the `forge-adapters` crate.
 
 mod costs;
+mod job_file;
 mod policy;
 
 pub use costs::ShardCosts;
+pub use job_file::JobFile;
 pub use policy::{ExecutionPolicy, Reproducibility, TaskOutcome, TaskPolicy, TaskVerdict};
 
 use alloc::boxed::Box;
@@ -269,6 +271,25 @@ pub trait Adapter: Sync + Send + Debug {
     /// # Errors
     /// The job fails with this fault.
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault>;
+
+    /// Returns whether a job can read the output files of its dependencies.
+    fn accepts_files(&self) -> bool {
+        false
+    }
+
+    /// Like [`Adapter::plan`], for the first stage of a job whose dependencies provide `files`. The job holds their blobs.
+    ///
+    /// # Errors
+    /// The job fails with this fault.
+    fn plan_with_files(
+        &self,
+        spec: &[u8],
+        hints: PlanHints,
+        _files: &[JobFile],
+        blobs: &dyn Blobs,
+    ) -> Result<Plan, Fault> {
+        self.plan(&JobProgress::new(spec), hints, blobs)
+    }
 
     /// Estimates how long a typical shard takes on one core. Must not panic.
     fn shard_cost_ns(&self, _spec: &[u8], _plan: &Plan) -> u64 {

@@ -1,5 +1,6 @@
 //! The bodies of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
+use crate::dependency::{self, DependencyRequest};
 use crate::fields::formats::{self, line, valid, valid_duration};
 use crate::fields::{self, Request, request};
 use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, request_of};
@@ -64,6 +65,9 @@ request! {
         /// The requirements to change. Those that are not listed are unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         requirements: Option<serde_json::Map<String, Value>> = optional(RequirementsRequest::describe()),
+        /// The dependencies, in place of all of the original's. An empty list removes them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<Vec<DependencyRequest>> = optional(dependency::list()),
         /// How long each task may run. Only for a job with tasks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time_limit: Option<String> = optional(formats::duration()),
@@ -166,7 +170,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Re
 }
 
 /// Applies a JSON merge patch (RFC 7396).
-fn merge(target: &mut Value, patch: &Value) {
+pub fn merge(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;

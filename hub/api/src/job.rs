@@ -1,11 +1,13 @@
 //! Jobs, their progress and their results.
 
+use crate::dependency::JobDependency;
 use crate::explain::Reason;
 use crate::file::InputFile;
 use crate::resources::Resources;
 use crate::running::{self, RunningShards};
 use crate::{schema, submit, text};
 use forge_event::*;
+use forge_projections::explain::Explainer;
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
@@ -142,6 +144,12 @@ pub struct Job {
     #[schema(value_type = schema::JobState)]
     pub state: JobState,
     pub waiting_reason: Option<WaitingReason>,
+    /// The jobs that have to succeed before this one starts. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<JobDependency>,
+    /// The IDs of those that the job is still waiting for. Absent if there are none, and in the response to a submission.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_for: Vec<String>,
     pub progress: Progress,
     /// Present if the job runs the client's own program, except in the response to its submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -198,8 +206,10 @@ impl Job {
             project: submitted.project.to_string(),
             kind: submitted.kind.clone(),
             name: submitted.name.clone(),
-            state: JobState::Planning,
+            state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
             waiting_reason: None,
+            after: submitted.after.iter().map(JobDependency::from).collect(),
+            waiting_for: Vec::new(),
             progress: Progress::default(),
             tasks: None,
             shard_resources: None,
@@ -229,6 +239,7 @@ impl Job {
         Job {
             state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
+            waiting_for: job.awaited.iter().filter(|_| job.ended.is_none()).map(ToString::to_string).collect(),
             progress: progress(id, job, world, adapters, running),
             tasks: TaskProgress::of(job),
             shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
@@ -343,6 +354,9 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
     if job.reported_state() == JobState::Paused {
         return Some(reason(Reason::Paused, "The job is paused"));
+    }
+    if job.is_awaiting_dependencies() {
+        return Some(reason(Reason::WaitingForDependencies, &Explainer(world).awaited_jobs(job)));
     }
     if world.jobs.is_unfunded(id) {
         return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));

@@ -26,6 +26,7 @@ pub mod cluster;
 pub mod code;
 pub mod convergence;
 pub mod csv;
+pub mod dependency;
 pub mod diff;
 pub mod event;
 pub mod explain;

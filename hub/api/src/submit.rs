@@ -1,5 +1,6 @@
 //! The body of `POST /v1/jobs` and `POST /v1/plans`.
 
+use crate::dependency::{self, DependencyRequest};
 use crate::fields::formats::{self, format, line, valid, valid_duration};
 use crate::fields::{self, Request, filled, request};
 use forge_adapters::faults::{Faults, did_you_mean, excerpt};
@@ -42,6 +43,8 @@ request! {
         expect_plan: Option<String> = optional(plan_prefix()),
         /// Wait for credits and eligible agents instead of failing.
         allow_wait: Option<bool> = with_default(Type::Boolean, false),
+        /// Jobs that have to succeed before this one is planned. If one does not, this one fails.
+        after: Option<Vec<DependencyRequest>> = optional(dependency::list()),
     }
 }
 
@@ -203,6 +206,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         limits: request.limits.map(Limits::from).unwrap_or_default(),
         priority: filled(request.priority),
         allow_wait: filled(request.allow_wait),
+        after: request.after.into_iter().flatten().map(|dependency| dependency.into_dependency(adapter)).collect(),
         verify: request.verify.map(Verify::from),
         inputs: checked.inputs,
         reuses: None,
@@ -247,6 +251,9 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     if !fact.labels.is_empty() {
         let labels = fact.labels.iter().map(|(name, value)| (name.clone(), Value::from(value.as_str())));
         request.insert("labels".into(), labels.collect::<Map<_, _>>().into());
+    }
+    if !fact.after.is_empty() {
+        request.insert("after".into(), json!(fact.after.iter().map(DependencyRequest::from).collect::<Vec<_>>()));
     }
     if fact.verify.is_some() {
         request.insert("verify".into(), parse(&verify_mode(fact.verify)));

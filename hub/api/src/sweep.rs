@@ -5,7 +5,7 @@
 use crate::csv;
 use crate::job::{Job, JobError, JobState};
 use crate::{schema, text};
-use forge_event::Credits;
+use forge_event::{Credits, JobSubmitted};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -20,6 +20,11 @@ pub const PARAMETER_PREFIX: &str = "each.";
 pub const SIZE_MAX: usize = 1000;
 /// Maximum number of jobs that a sweep's table is built from, including those that have been retried.
 pub const JOBS_MAX: usize = 10 * SIZE_MAX;
+
+/// Returns the ID of the sweep that a job belongs to.
+pub fn id_of(job: &JobSubmitted) -> Option<&str> {
+    job.labels.iter().find(|(name, _)| name == LABEL).map(|(_, id)| id.as_str())
+}
 
 /// A sweep as a table, with one row per combination of parameters.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]

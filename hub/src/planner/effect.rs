@@ -28,10 +28,13 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     let failed = |code: &str, detail: &str| -> Fact {
         EffectFailed { effect, try_number, code: code.into(), detail: text::clean(detail, DETAIL_BYTES_MAX) }.into()
     };
-    if let EffectId::Plan { job, stage: 0 } = effect
+    if let EffectId::Plan { job, stage: 0 } | EffectId::List { job } = effect
         && let Err(fault) = inputs::hold_listed(planner, project, job).await
     {
         return failed(fault.code, &fault.detail);
+    }
+    if let EffectId::List { job } = effect {
+        return JobInputsListed { job, digests: Vec::new(), is_complete: true }.into();
     }
     let Planner { hub, blobs: store, budget } = planner.clone();
     let runtime = Handle::current();
@@ -42,6 +45,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
             EffectId::Reduce { job, version } => reduce::run(context, job, version, try_number),
+            EffectId::List { .. } => unreachable!("a listing has ended by now"),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         }
     };

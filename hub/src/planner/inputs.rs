@@ -1,47 +1,108 @@
-//! Has a job hold the files that its manifest lists. There can be too many for `job.submitted`.
+//! Has a job hold the files that its manifest lists and its dependencies provide. There can be too many for
+//! `job.submitted`.
 
 use super::Planner;
 use crate::budget::{Class, Lane, Meter};
+use crate::handle::Hub;
+use crate::job_files::{self, SucceededJob};
 use crate::storage::blobs::View;
+use forge_adapters::command::INPUTS_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
-use forge_projections::adapter::Fault;
+use forge_projections::adapter::{Blobs, Fault, JobFile, MemoryCause};
 use forge_projections::{Command, CommandError};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The name under which a dependency provides its result document, unless its result is a table of tasks.
+const DOCUMENT_NAME: &str = "result.json";
+const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on jobs with fewer output files" };
 
-/// Records the files in the manifest of a job, if it has one. Call it before planning the first stage.
+/// Records the files in the manifest of a job, if it has one, and those of its dependencies, once they have all
+/// succeeded. Call it before planning the first stage.
 ///
 /// # Errors
 /// A fault that becomes the job's `error`.
 pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> Result<(), Fault> {
     let Planner { hub, blobs: store, budget } = planner.clone();
-    let manifest = hub.read(|world| {
-        let submitted = &world.jobs.get(job)?.submitted;
+    let known = hub.read(|world| {
+        let known = world.jobs.get(job)?;
+        let submitted = &known.submitted;
         let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version)?;
-        Some((adapter, adapter.manifest(&submitted.spec)?))
+        let after = if known.needs_listing { Vec::new() } else { submitted.after.clone() };
+        Some((adapter, adapter.manifest(&submitted.spec), after))
     });
-    let Some((adapter, manifest)) = manifest else { return Ok(()) };
-    let runtime = Handle::current();
-    let list = move |meter: &Meter| {
+    let Some((adapter, manifest, after)) = known else { return Ok(()) };
+    if manifest.is_none() && after.iter().all(|dependency| dependency.folder.is_none()) {
+        return Ok(());
+    }
+    let (runtime, reader) = (Handle::current(), hub.clone());
+    let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, Fault> {
         let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(job));
-        adapter.listed_inputs(&manifest, &meter.watch(&view))
+        let blobs = meter.watch(&view);
+        let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
+        let provided = provided_files(&reader, &after, &blobs)?.into_iter().filter(|file| file.bytes > 0);
+        Ok(provided.map(|file| file.digest).chain(listed.into_iter().flatten()).collect())
     };
     let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await.map_err(|error| {
-        let (code, detail) = error.failure("reading the manifest");
+        let (code, detail) = error.failure("listing the input files");
         Fault { code, detail }
     })??;
-    for digests in listed.chunks(LISTED_INPUTS_MAX) {
-        let fact = JobInputsListed { job, digests: digests.to_vec() };
+    for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
+        let digests: Vec<Digest> = hub.read(|world| {
+            digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()
+        });
+        if digests.is_empty() {
+            continue;
+        }
+        let fact = JobInputsListed { job, digests, is_complete: false };
         // The planner drops this future when the job or the term ends.
         while let Err(error) = hub.command_as_leader(Command::Fact(fact.clone().into())).await {
             if let CommandError::Rejected(rejection) = error {
-                return Err(Fault::new("blob-missing", format!("a file in the manifest is missing: {rejection}")));
+                return Err(Fault::new("blob-missing", format!("an input file is missing: {rejection}")));
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
     Ok(())
+}
+
+/// Returns the output files of dependencies that have succeeded, each under its dependency's folder.
+///
+/// # Errors
+/// A fault that becomes the dependent job's `error`.
+pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<JobFile>, Fault> {
+    let (mut files, mut bytes) = (Vec::new(), 0);
+    for (id, folder) in after.iter().filter_map(|dependency| Some((dependency.job, dependency.folder.as_ref()?))) {
+        let deleted =
+            || Fault::new("dependency-deleted", format!("dependency {id} was deleted as this job was submitted"));
+        let dependency = SucceededJob::read(hub, id)?.ok_or_else(deleted)?;
+        let mut add = |mut file: JobFile| {
+            if files.len() == INPUTS_MAX {
+                let detail = format!(
+                    "with those of {id}, the dependencies have more than {INPUTS_MAX} output files; have it write \
+                     fewer, or use `--after {id}=` to wait for it without its files"
+                );
+                return Err(Fault::new("too-many-inputs", detail));
+            }
+            if folder != "." {
+                file.path = format!("{folder}/{}", file.path);
+            }
+            bytes += 2 * (size_of::<JobFile>() + file.path.len()) as u64;
+            files.push(file);
+            // In large steps, because the work starts again whenever it needs more.
+            blobs.reserve(bytes.next_power_of_two(), PROVIDED)
+        };
+        dependency.visit_files(hub, blobs, &mut add)?;
+        if let Some(result) = dependency.job.result.as_ref().filter(|_| dependency.job.tasks.is_none()) {
+            let (digest, bytes) = match result.document {
+                Some(_) => blobs.put(&mut std::iter::once(job_files::document(result, blobs)))?,
+                None => (result.digest, result.bytes),
+            };
+            add(JobFile { path: DOCUMENT_NAME.into(), digest, offset: 0, bytes, is_executable: false })?;
+        }
+    }
+    Ok(files)
 }

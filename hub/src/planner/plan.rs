@@ -1,6 +1,7 @@
 //! Splits the next stage of a job into shards.
 
 use super::effect::{Context, fault, with_adapter};
+use super::inputs::provided_files;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Fault, Plan, PlanHints};
@@ -16,7 +17,13 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
     // `with_adapter` reports an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();
     let hints = PlanHints { shard_cells, slots };
-    let plan = with_adapter(context, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
+    let after = context.hub.read(|w| w.jobs.get(job).filter(|_| stage == 0).map(|job| job.submitted.after.clone()));
+    let plan = with_adapter(context, job, |adapter, past, blobs| {
+        match &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?[..] {
+            [] => adapter.plan(past, hints, blobs),
+            files => adapter.plan_with_files(past.spec, hints, files, blobs),
+        }
+    })?;
     let shards = shards(&plan, first)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())

@@ -156,12 +156,17 @@ pub enum EffectId {
     Reduce { job: JobId, version: u32 },
     /// Check the blobs of a job's results. Any node does this as results arrive, so only a failure is recorded.
     Check { job: JobId },
+    /// Read the manifest of a job that is waiting for its dependencies. Planning does that for any other job.
+    List { job: JobId },
 }
 
 impl EffectId {
     pub fn job(self) -> JobId {
         match self {
-            EffectId::Plan { job, .. } | EffectId::Reduce { job, .. } | EffectId::Check { job } => job,
+            EffectId::Plan { job, .. }
+            | EffectId::Reduce { job, .. }
+            | EffectId::Check { job }
+            | EffectId::List { job } => job,
         }
     }
 }
@@ -172,6 +177,7 @@ impl fmt::Display for EffectId {
             EffectId::Plan { job, stage } => write!(f, "{job}:plan:{stage}"),
             EffectId::Reduce { job, version } => write!(f, "{job}:reduce:{version}"),
             EffectId::Check { job } => write!(f, "{job}:check"),
+            EffectId::List { job } => write!(f, "{job}:list"),
         }
     }
 }

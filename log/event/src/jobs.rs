@@ -60,6 +60,17 @@ pub enum Verify {
     Quorum { copies: u8, agree: u8 },
 }
 
+/// An earlier job of the same project that has to succeed before a job is planned.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Dependency {
+    pub job: JobId,
+    /// Where the dependent job finds this one's output files, or `None` if it only waits.
+    pub folder: Option<String>,
+    /// Whether the submitting node saw that the job belongs to the project and has succeeded. Admission relies on this
+    /// if the job has retired.
+    pub has_succeeded: bool,
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct JobSubmitted {
     pub project: ProjectId,
@@ -76,6 +87,7 @@ pub struct JobSubmitted {
     pub limits: Limits,
     pub priority: u8,
     pub allow_wait: bool,
+    pub after: Vec<Dependency>,
     pub verify: Option<Verify>,
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
@@ -177,11 +189,13 @@ pub struct EffectFailed {
     pub detail: String,
 }
 
-/// Some of the files that a job's manifest lists. The job holds them like the inputs in its spec.
+/// Some of the files that a job's manifest lists or its dependencies provide. It holds them like the inputs in its spec.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobInputsListed {
     pub job: JobId,
     pub digests: Vec<Digest>,
+    /// Whether this is the outcome of [`EffectId::List`]: the job now holds all files in its manifest.
+    pub is_complete: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

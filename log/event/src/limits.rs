@@ -24,6 +24,8 @@ pub const GRACE_MS_MAX: u64 = 600_000;
 pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum number of digests in one `job.inputs_listed` event.
 pub const LISTED_INPUTS_MAX: usize = 1024;
+/// Maximum number of jobs that one job depends on.
+pub const DEPENDENCIES_MAX: usize = 1024;
 /// Maximum number of labels on a job.
 pub const LABELS_MAX: usize = 64;
 /// Maximum number of entries in a list of regions or software.

@@ -1,11 +1,12 @@
 //! Explains the state of a job.
 
 use super::Explainer;
-use super::{Cost, Explanation, Reason, Suggestion, Why};
+use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Suggestion, Why};
 use crate::jobs::{Job, JobState};
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use forge_event::*;
 
 impl Explainer<'_> {
@@ -44,6 +45,13 @@ impl Explainer<'_> {
         if let Some(why) = self.why_paused(id, job) {
             return why;
         }
+        if let Some(first) = job.awaited.first() {
+            let mut why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
+            let (change, command) =
+                (format!("find out what {first} is waiting for"), Some(format!("forge explain {first}")));
+            why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
+            return why;
+        }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |r| r.started);
@@ -67,6 +75,20 @@ impl Explainer<'_> {
             return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
         self.why_open(id, job, sees_agents)
+    }
+
+    /// Returns a sentence about the dependencies that a job is waiting for.
+    pub fn awaited_jobs(&self, job: &Job) -> String {
+        let named = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
+            // One that did not succeed may retire before all of its dependents have failed.
+            format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
+        });
+        let more = job.awaited.len().checked_sub(NAMED_DEPENDENCIES_MAX).filter(|count| *count > 0);
+        let parts: Vec<String> = named.chain(more.map(|count| format!("{count} more"))).collect();
+        match parts.split_last() {
+            Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to succeed", others.join(", ")),
+            _ => format!("Waiting for {} to succeed", parts.concat()),
+        }
     }
 
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {

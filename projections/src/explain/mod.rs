@@ -21,6 +21,8 @@ use forge_event::*;
 
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
+/// Maximum number of dependencies named in an explanation.
+const NAMED_DEPENDENCIES_MAX: usize = 3;
 /// Maximum number of relaxed requirements that are evaluated for suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
@@ -29,6 +31,8 @@ named! {
     pub enum Reason {
         /// The job's next stage has not been split into shards yet.
         Planning = "planning",
+        /// Some of the jobs that this one runs after have not succeeded yet.
+        WaitingForDependencies = "waiting-for-dependencies",
         /// The project cannot currently pay for the job.
         WaitingForCredits = "waiting-for-credits",
         /// The shard is backing off after a failed attempt.

@@ -29,8 +29,9 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 14] = [
+pub const JOB_WAITING_REASONS: [Reason; 15] = [
     Reason::Planning,
+    Reason::WaitingForDependencies,
     Reason::WaitingForCredits,
     Reason::BackingOff,
     Reason::AvoidingAgents,
@@ -62,6 +63,9 @@ impl WaitingReasons<'_> {
         }
         if job.reported_state() == JobState::Paused {
             return Some(Reason::Paused);
+        }
+        if job.is_awaiting_dependencies() {
+            return Some(Reason::WaitingForDependencies);
         }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             return Some(Reason::Planning);

@@ -1,7 +1,7 @@
 //! The `data` field of each event type: one table that defines the type, its construction and its JSON form.
 
 use super::json::Object;
-use super::request::{canonical_request, changes, verify_mode};
+use super::request::{canonical_request, changes, dependency, verify_mode};
 use crate::digest::digest_of;
 use crate::jobs::Job;
 use crate::verification::JobChecks;
@@ -185,6 +185,7 @@ event_data! { |e, cx|
         request: Digest = Digest::of(canonical_request(e).as_bytes()),
         max_credits: Option<String> = e.limits.max_credits.export(),
         inputs: Vec<Digest>,
+        after: Vec<Value> = e.after.iter().map(dependency).collect(),
         verify: BTreeMap<String, Value> = serde_json::from_str(&verify_mode(e.verify)).expect("a mode is an object"),
         idempotency: Option<Digest> = cx.by.and_then(|by| by.idempotency),
         body: String = hex(canonical_request(e).as_bytes()),
@@ -193,7 +194,7 @@ event_data! { |e, cx|
         pending: Option<Runs> = e.reuses.as_ref().map(|reuse| reuse.pending.clone()),
     }
     JobDeleted "job.deleted" { ended_at: String }
-    JobInputsListed "job.inputs_listed" { digests: Vec<Digest> }
+    JobInputsListed "job.inputs_listed" { digests: Vec<Digest>, is_complete: bool }
     JobCancelRequested "job.cancel_requested" { reason: Option<String> }
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {

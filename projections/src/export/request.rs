@@ -24,6 +24,11 @@ fn duration(ms: u64) -> String {
     if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }
 }
 
+/// Renders one of a submission's dependencies.
+pub(super) fn dependency(Dependency { job, folder, has_succeeded }: &Dependency) -> Value {
+    json!({"folder": folder, "has_succeeded": has_succeeded, "job": format!("{job}")})
+}
+
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.
 pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
     let entry = |change: &JobChange| match change {

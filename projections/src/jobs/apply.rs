@@ -1,9 +1,11 @@
 //! State transitions of jobs.
 
+use super::dependencies::Unmet;
 use super::{Failure, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage, TaskTimes};
 use crate::adapter::Adapter;
 use crate::cluster::Now;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use forge_event::*;
 
 /// What happened to some shards or leases of a job.
@@ -34,13 +36,15 @@ impl ProjectLoad {
         if job.ended.is_some() {
             return ProjectLoad::default();
         }
+        let is_new = job.hold.is_none() && job.awaited.is_empty();
         ProjectLoad {
             open_count: 1,
-            unplanned_count: job.stages.is_empty().into(),
+            unplanned_count: (is_new && job.stages.is_empty()).into(),
+            dependency_count: job.submitted.after.len() as u64,
             remaining_count: job.shard_count - job.accepted_count,
             started_count: job.started_count,
             accumulator_bytes: job.accumulator_bytes,
-            expected_accumulator_bytes: if job.hold.is_none() { job.expected_accumulator_bytes } else { 0 },
+            expected_accumulator_bytes: if is_new { job.expected_accumulator_bytes } else { 0 },
         }
     }
 
@@ -52,6 +56,7 @@ impl ProjectLoad {
         each!(
             open_count,
             unplanned_count,
+            dependency_count,
             remaining_count,
             started_count,
             accumulator_bytes,
@@ -87,7 +92,11 @@ impl Jobs {
         now: Now,
     ) {
         let (id, policy) = (JobId::from_event(now.index), adapter.policy(&e.spec));
+        let dependencies = e.after.iter().map(|dependency| dependency.job);
+        let awaited: Arc<[JobId]> = dependencies.filter(|job| self.open(*job).is_some()).collect();
         let job = Job {
+            needs_listing: !awaited.is_empty() && adapter.manifest(&e.spec).is_some(),
+            awaited,
             submitted: Arc::new(e.clone()),
             input_names,
             by,
@@ -105,7 +114,38 @@ impl Jobs {
         }
         self.jobs.insert(id, job);
         self.by_project.insert((e.project, id), ());
-        self.effects.insert((e.project, id), ());
+        self.dependencies.add(id, &e.after);
+        self.index_first_effect(id);
+    }
+
+    /// Makes the first effect of an unplanned job due, unless all it has to do is wait for its dependencies.
+    fn index_first_effect(&mut self, id: JobId) {
+        let job = &self[id];
+        self.effects.set_member((job.project(), id), job.needs_listing || job.awaited.is_empty());
+    }
+
+    /// Ends [`EffectId::List`].
+    pub(crate) fn finish_listing(&mut self, id: JobId) {
+        self.end_effect(id);
+        self.job_mut(id).needs_listing = false;
+        self.index_first_effect(id);
+    }
+
+    /// Tells the jobs that are waiting for a job that it has finished, and releases its own dependencies.
+    fn resolve_dependencies(&mut self, id: JobId, state: JobState, now: Now) {
+        let submitted = self[id].submitted.clone();
+        self.dependencies.remove(id, &submitted.after);
+        for dependent in self.dependencies.dependents(id).collect::<Vec<_>>() {
+            if state == JobState::Succeeded {
+                self.update(dependent, |job| {
+                    job.awaited = job.awaited.iter().copied().filter(|job| *job != id).collect()
+                });
+                self.touch(dependent, now);
+                self.index_first_effect(dependent);
+            } else {
+                self.dependencies.set_unmet(dependent, Unmet { dependency: id, state, ended: now.index });
+            }
+        }
     }
 
     /// Records that the current event belongs to a job.
@@ -341,6 +381,7 @@ impl Jobs {
         self.set_unfunded(id, false);
         self.set_deadline_indexed(id, false);
         self.with_failed_tasks.remove(&id);
+        self.resolve_dependencies(id, state, now);
         self.update(id, |job| {
             (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
             (job.paused, job.started_count) = (None, 0);

@@ -34,6 +34,15 @@ impl JobState {
     pub fn is_final(self) -> bool {
         matches!(self, JobState::Succeeded | JobState::Failed | JobState::Cancelled)
     }
+
+    /// Returns the words that follow a job's ID in a sentence about this state, such as "was cancelled".
+    pub fn outcome(self) -> String {
+        match self {
+            JobState::Succeeded | JobState::Failed => self.name().into(),
+            JobState::Cancelled => "was cancelled".into(),
+            _ => alloc::format!("is {}", self.name()),
+        }
+    }
 }
 
 /// A planned stage.
@@ -110,6 +119,7 @@ pub struct Failure {
 
 impl Failure {
     pub const DEADLINE: &str = "deadline-exceeded";
+    pub const DEPENDENCY: &str = "dependency-failed";
     pub const ATTEMPTS: &str = "attempts-exhausted";
     pub const TASKS: &str = "tasks-failed";
     pub const EXCEPTIONS: &str = "too-many-exceptions";
@@ -150,6 +160,10 @@ pub struct Job {
     pub state: JobState,
     /// The event that paused the job, while it is open and paused.
     pub paused: Option<EventIndex>,
+    /// The dependencies that have not succeeded, in the order of `submitted.after`. It is not planned while there are any.
+    pub awaited: Arc<[JobId]>,
+    /// Whether [`EffectId::List`] has yet to read its manifest.
+    pub needs_listing: bool,
     pub stages: Vec<Stage>,
     pub running: Option<RunningEffect>,
     /// The version of the price table at submission, which applies to all stages.
@@ -204,10 +218,20 @@ impl Job {
         Err(Rejection::invalid_transition(action, reason))
     }
 
-    /// Returns the state that clients see. A paused job is reported as such while it still has shards to start.
+    /// Returns the state that clients see. A paused job is reported as such while it still has shards to start, and
+    /// one that is waiting for its dependencies as queued.
     pub fn reported_state(&self) -> JobState {
         let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running);
-        if can_pause && self.paused.is_some() { JobState::Paused } else { self.state }
+        match self.paused {
+            Some(_) if can_pause => JobState::Paused,
+            _ if self.is_awaiting_dependencies() => JobState::Queued,
+            _ => self.state,
+        }
+    }
+
+    /// Returns whether the job is open and some of its dependencies have not succeeded yet.
+    pub fn is_awaiting_dependencies(&self) -> bool {
+        self.ended.is_none() && !self.awaited.is_empty()
     }
 
     /// Returns whether the results of all shards planned so far have been folded.

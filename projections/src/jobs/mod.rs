@@ -1,10 +1,12 @@
 //! The job registry: jobs, their stages, and the effects (planning and reduction) that the hub has to run for them.
 
 mod apply;
+mod dependencies;
 mod job;
 mod task_times;
 
 pub(crate) use apply::Progress;
+pub use dependencies::Dependencies;
 pub(crate) use job::BoundStage;
 pub use job::{Failure, Hold, Job, JobResult, JobState, RunningEffect, Stage};
 pub use task_times::TaskTimes;
@@ -27,15 +29,17 @@ pub const SETTLED_JOBS_MAX: u64 = 4096;
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct ProjectLoad {
     pub open_count: u64,
-    /// Jobs that have no plan yet.
+    /// Jobs that have no plan yet, except those that are waiting for their dependencies.
     pub unplanned_count: u64,
+    /// The dependencies of all these jobs, including those that have succeeded.
+    pub dependency_count: u64,
     /// Planned shards without an accepted result.
     pub remaining_count: u64,
     /// Sum of [`Job::started_count`], which the `shards` quota limits.
     pub started_count: u64,
     /// Sum of [`Job::accumulator_bytes`].
     pub accumulator_bytes: u64,
-    /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that have not been admitted yet.
+    /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that are waiting only to be admitted.
     pub expected_accumulator_bytes: u64,
 }
 
@@ -55,6 +59,7 @@ pub struct Jobs {
     /// Projects that cannot, and whose daily limit resets at midnight.
     awaiting_midnight: CowMap<ProjectId, ()>,
     deadlines: CowMap<(Timestamp, JobId), ()>,
+    dependencies: Dependencies,
     /// Finished jobs that no event can change any more, by the time at which they ended.
     settled: CowMap<(Timestamp, JobId), ()>,
     /// Open jobs that have to fail because of their tasks, with the events that finished the deciding ones.
@@ -69,7 +74,7 @@ pub struct Jobs {
     retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -147,6 +152,10 @@ impl Jobs {
         self.by_project.before(&(project, end)).map_while(move |((of, id), ())| (*of == project).then_some(*id))
     }
 
+    pub fn dependencies(&self) -> &Dependencies {
+        &self.dependencies
+    }
+
     pub fn load(&self, project: ProjectId) -> ProjectLoad {
         self.loads.get(&project).copied().unwrap_or_default()
     }
@@ -159,7 +168,11 @@ impl Jobs {
     /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
     pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
         let job = self.open(id).filter(|job| job.state != JobState::Verifying)?;
-        let effect = if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
+        let effect = if job.needs_listing {
+            EffectId::List { job: id }
+        } else if job.is_awaiting_dependencies() {
+            return None;
+        } else if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             EffectId::Plan { job: id, stage: job.stages.len() as u16 }
         } else if job.is_complete() && job.result.is_none() && job.failed_task_count == 0 {
             EffectId::Reduce { job: id, version: 1 }

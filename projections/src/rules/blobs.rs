@@ -63,12 +63,18 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
 pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     let job = world.jobs.open(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
+    ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
     let missing = e.digests.iter().find(|digest| world.tenants.blobs().get(job.project(), digest).is_none());
     missing.map_or(Ok(()), |digest| Err(Rejection::not_found(format!("blob {digest}"))))
 }
 
 pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
-    world.tenants.blobs_mut().hold_inputs(world.jobs[e.job].project(), e.job, &e.digests);
+    let project = world.jobs[e.job].project();
+    world.tenants.blobs_mut().hold_inputs(project, e.job, &e.digests);
+    if e.is_complete {
+        world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
+        world.jobs.finish_listing(e.job);
+    }
 }
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {

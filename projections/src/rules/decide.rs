@@ -102,6 +102,8 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     spot_checks::open_chosen(d);
     // This follows the other steps, because any step may close a job's last spot check.
     recall::compare_stages(d);
+    // Any step may also fail a job. Its dependents have neither leases nor credits, so nothing has to follow this.
+    jobs::dependencies::fail_unmet(d);
     jobs::retirement::retire_due(d);
 
     d.world.batch.assert_settled();

@@ -138,6 +138,10 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
             ensure(job.ended_at == Some(e.ended_at), || Rejection::internal("the job ended at another time"))?;
         }
     }
+    if let Some(dependent) = world.jobs.dependencies().dependents(e.job).next() {
+        let reason = format!("job {dependent} depends on it; wait for that job or cancel it");
+        return Err(Rejection::invalid_transition("delete the job", reason));
+    }
     match world.tenants.blobs().holds_any(e.project, e.job) {
         true => check_manifests_read(world, e.project, "delete the job"),
         false => Ok(()),

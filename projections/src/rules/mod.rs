@@ -28,6 +28,7 @@ pub use deletion::{RETENTION_MS, undeletable};
 pub use jobs::admit::{
     OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
 };
+pub use jobs::dependencies::{check_dependency, is_dependency_folder};
 pub(crate) use jobs::escrow::Escrow;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use jobs::obstacle::Obstacle;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod dependencies;
 mod export;
 mod harness;
 mod placement;

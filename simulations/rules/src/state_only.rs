@@ -143,6 +143,7 @@ impl<F: Adapters> StateOnly<F> {
         let outcome = match effect {
             EffectId::Plan { stage, .. } => self.plan(job, stage, try_number),
             EffectId::Reduce { version, .. } => self.reduce(job, version, try_number),
+            EffectId::List { .. } => unreachable!("no simulated job has a manifest"),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         };
         self.batch(self.world.at, vec![started.into(), outcome.into()]);

@@ -11,7 +11,7 @@ pub async fn retire_at_once(client: &Client) {
     assert_eq!(client.send(Method::PATCH, "/v1/cluster/retention", &[], body).await.is(200).text("retire_after"), "0s");
 }
 
-async fn wait_until_retired(client: &Client, count: usize) {
+pub async fn wait_until_retired(client: &Client, count: usize) {
     until("the jobs have retired", async || {
         let events = client.get("/v1/events?type=job.retired").await.is(200).json();
         (events["data"].as_array()?.len() == count).then_some(())

@@ -1,7 +1,9 @@
 //! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
 //! number of index entries, and the rows that a retry has replaced.
 
-use super::tables::{BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure};
+use super::tables::{
+    BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SWEEP, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure,
+};
 use super::tables::{BY_SEQUENCE, ROWS, SOURCES, listed_row, sources_of};
 use forge_event::{Credits, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::JobState;
@@ -193,6 +195,13 @@ impl Reader {
             let (count, charged) = entry.map_err(failure)?.1.value();
             Ok((total.0 + count, total.1 + charged))
         })
+    }
+
+    /// Returns up to `limit` of the jobs of a project's sweep, oldest first.
+    pub fn of_sweep(&self, project: ProjectId, sweep: &str, limit: usize) -> io::Result<Vec<JobId>> {
+        let table = self.transaction.open_table(BY_SWEEP).map_err(failure)?;
+        let entries = table.range((project.0, sweep, 0)..=(project.0, sweep, u64::MAX)).map_err(failure)?;
+        entries.take(limit).map(|entry| entry.map(|(key, _)| JobId(key.value().2)).map_err(failure)).collect()
     }
 
     /// Returns up to `limit` of a project's jobs that ended at or before `time` with their end times, oldest first.

@@ -39,6 +39,8 @@ pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("bucke
 pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
 /// Each job's project, end time and id.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
+/// The project, sweep and id of each job that belongs to a sweep.
+pub const BY_SWEEP: TableDefinition<(u64, &str, u64), ()> = TableDefinition::new("by_sweep");
 /// Each row by its job and task, in a frame.
 pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
 /// Each row's task by its job and [`TaskRow::sequence`].
@@ -258,6 +260,7 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     }
     transaction.delete_table(JOBS).map_err(failure)?;
     transaction.delete_table(BY_END).map_err(failure)?;
+    transaction.delete_table(BY_SWEEP).map_err(failure)?;
     for table in [BY_CLASS, BUCKETS, CLASSES] {
         transaction.delete_table(table).map_err(failure)?;
     }
@@ -309,6 +312,7 @@ struct Tables<'t> {
     buckets: Table<'t, ClassKey, Sums>,
     classes: Table<'t, ClassKey, Sums>,
     by_end: Table<'t, (u64, u64, u64), ()>,
+    by_sweep: Table<'t, (u64, &'static str, u64), ()>,
     rows: Table<'t, (u64, u64), &'static [u8]>,
     by_sequence: Table<'t, (u64, u64), u64>,
     sources: Table<'t, (u64, u64), ()>,
@@ -324,6 +328,7 @@ impl<'t> Tables<'t> {
             buckets: transaction.open_table(BUCKETS).map_err(failure)?,
             classes: transaction.open_table(CLASSES).map_err(failure)?,
             by_end: transaction.open_table(BY_END).map_err(failure)?,
+            by_sweep: transaction.open_table(BY_SWEEP).map_err(failure)?,
             rows: transaction.open_table(ROWS).map_err(failure)?,
             by_sequence: transaction.open_table(BY_SEQUENCE).map_err(failure)?,
             sources: transaction.open_table(SOURCES).map_err(failure)?,
@@ -335,6 +340,9 @@ impl<'t> Tables<'t> {
     fn add(&mut self, record: &RetiredJob, encoded: &[u8]) -> io::Result<()> {
         self.jobs.insert(record.id.0, encoded).map_err(failure)?;
         self.by_end.insert(end_key(record), ()).map_err(failure)?;
+        if let Some(key) = sweep_key(record) {
+            self.by_sweep.insert(key, ()).map_err(failure)?;
+        }
         self.adjust_sums(record, |(count, charged)| (count + 1, charged + record.job.charged))
     }
 
@@ -342,6 +350,9 @@ impl<'t> Tables<'t> {
         let removed = self.jobs.remove(id).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
         let Some(record) = removed.transpose()? else { return Ok(()) };
         self.by_end.remove(end_key(&record)).map_err(failure)?;
+        if let Some(key) = sweep_key(&record) {
+            self.by_sweep.remove(key).map_err(failure)?;
+        }
         self.adjust_sums(&record, |(count, charged)| (count - 1, charged - record.job.charged))
     }
 
@@ -397,6 +408,10 @@ impl<'t> Tables<'t> {
         }
         Ok(())
     }
+}
+
+fn sweep_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<(u64, &str, u64)> {
+    Some((job.project().0, forge_api::sweep::id_of(&job.submitted)?, id.0))
 }
 
 fn end_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, u64, u64) {

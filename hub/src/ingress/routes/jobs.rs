@@ -1,5 +1,6 @@
 //! Submitting and reading jobs.
 
+use super::dependencies;
 use super::plan::{check_inputs, planned};
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
@@ -10,7 +11,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use forge_api::job::{Job, WaitOutcome};
-use forge_api::submit::{self, JobRequest};
+use forge_api::submit::JobRequest;
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::explain::Explainer;
@@ -31,7 +32,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
-    let submission = submit::read(&body, project, request.hub().adapters())?;
+    let submission = dependencies::read_submission(&request, project, &body).await?;
     if request.earlier_commit(&body)?.is_none() {
         check_inputs(&request, &submission).await?;
     }
@@ -65,7 +66,7 @@ pub async fn submit_fact(
 ) -> Result<(Committed, Job), ApiError> {
     let mut fact = fact.clone();
     trace_context::add_to(&mut fact.labels, &request.headers);
-    let committed = request.commit(body, fact.clone()).await?;
+    let committed = dependencies::commit(request, body, fact.clone()).await?;
     let id = JobId::from_event(committed.index);
     let mut created_at = committed.at;
     if committed.replayed

@@ -10,6 +10,7 @@ mod blob_upload;
 mod blobs;
 mod cluster;
 mod convergence;
+mod dependencies;
 mod diff;
 pub(super) mod docs;
 mod enrolments;
@@ -39,6 +40,7 @@ mod schemas;
 mod shards;
 mod statements;
 mod stream;
+mod sweeps;
 mod tasks;
 mod values;
 mod verification;
@@ -73,6 +75,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(plan::plan))
         .routes(routes!(jobs::submit, job_list::list))
         .routes(routes!(job_list::summary))
+        .routes(routes!(sweeps::show))
         .routes(routes!(activity::show))
         .routes(routes!(jobs::show, job_changes::change, job_deletion::delete))
         .routes(routes!(job_changes::cancel))

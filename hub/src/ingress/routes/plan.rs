@@ -1,5 +1,6 @@
 //! Dry runs that estimate a job's shard count, duration and cost.
 
+use super::dependencies;
 use crate::budget::Meter;
 use crate::ingress::dry_run::DryRun;
 use crate::ingress::request::ApiRequest;
@@ -11,7 +12,7 @@ use forge_api::plan::{
     Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Mismatch, Plan, PlannedCredits, PlannedShards,
     RejectedAgent, Replication, SecondsEstimate,
 };
-use forge_api::submit::{self, JobRequest, Submission};
+use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::FieldFault;
@@ -37,7 +38,8 @@ const P95_FACTOR: u64 = 2;
 pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let body = request.json_body(body).await?;
-    let submission = submit::read(&body, project, request.hub().adapters())?;
+    let mut submission = dependencies::read_submission(&request, project, &body).await?;
+    dependencies::look_up(&request, &mut submission.fact).await?;
     check_inputs(&request, &submission).await?;
     let first = planned(&request, &submission).await?;
     request.respond(|world| plan_body(&request, world, &submission, &first)).await

@@ -165,6 +165,27 @@ impl<'h> View<'h> {
         Err(fault)
     }
 
+    /// Stores the concatenation of `parts` as if `key` had uploaded it under `name`, and returns its digest.
+    ///
+    /// # Errors
+    /// As for [`Blobs::put`].
+    pub fn upload(
+        &self,
+        key: KeyId,
+        name: &str,
+        parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
+    ) -> Result<Digest, Fault> {
+        let project = self.project;
+        let mut reservation = self.store.reserve(project, Writer::Hub);
+        let (digest, bytes) = self.write(project, &mut reservation, parts)?;
+        let name = forge_api::file::sanitize(name);
+        let media_type = forge_api::file::media_type(None, name.as_deref());
+        let blob = BlobRecorded { project, digest, bytes, name, media_type, ..BlobRecorded::default() };
+        let by = Some(RequestOrigin { key: Some(key), ..RequestOrigin::default() });
+        self.retry(async || self.store.record(by, blob.clone()).await).map_err(|e| unwritable(&e))?;
+        Ok(digest)
+    }
+
     /// Returns the blob's size as recorded in the state.
     fn recorded_bytes(&self, digest: &Digest) -> Option<u64> {
         self.store.hub.read(|w| w.tenants.blobs().bytes_of(digest))

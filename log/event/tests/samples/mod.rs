@@ -39,6 +39,7 @@ fn submitted() -> JobSubmitted {
         limits: Limits { max_credits: Some(Credits(25_000_000)), deadline_ms: Some(300_000), max_attempts: Some(5) },
         priority: 5,
         allow_wait: true,
+        after: vec![Dependency { job: JobId(1800), folder: Some("fits".into()), has_succeeded: true }],
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
         reuses: Some(Reuse { job: JobId(1700), pending: runs(), as_of: EventIndex(1841) }),
@@ -222,8 +223,8 @@ pub fn events() -> Vec<Event> {
         .into(),
         BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),
         JobDeleted { project: ProjectId(3), job, ended_at: Timestamp(1_795_428_843_221) }.into(),
-        JobInputsListed { job, digests: vec![digest(5), digest(6)] }.into(),
         ProjectConsentSet { project: ProjectId(3), provider: ProviderId(12), is_allowed: true }.into(),
+        JobInputsListed { job, digests: vec![digest(5), digest(6)], is_complete: false }.into(),
         ProjectRetentionSet { project: ProjectId(3), period: Some(DurationMs(86_400_000)) }.into(),
         ProjectDeleted { project: ProjectId(3), balance: Credits(2_500_000) }.into(),
         CheckpointReceived {

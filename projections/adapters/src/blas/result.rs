@@ -5,7 +5,7 @@ use crate::fields::{Field, Type, required};
 use crate::npy::Dtype;
 use crate::results::format::grouped;
 use crate::results::report::{Content, Heatmaps, Raster, Report, Summary};
-use crate::results::{Document, File, list_of, unsigned, warnings_field};
+use crate::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -34,6 +34,11 @@ impl Document for BlasResult {
             required("C", File::describe(), "The output as a `.npy` file; for `cholesky`, the factor L."),
             warnings_field(),
         ]
+    }
+
+    fn numbers(&self) -> Numbers {
+        let elements = self.shape.iter().map(|length| *length as f64).product();
+        vec![("elements".into(), elements), ("output_bytes".into(), self.output.bytes as f64)]
     }
 
     fn summary(&self) -> Summary {

@@ -3,7 +3,7 @@
 use crate::fields::{Field, Type, number, optional, required};
 use crate::results::format::{counted, grouped, large, rounded};
 use crate::results::report::{Chart, Content, Report, Series, Summary, Table};
-use crate::results::{Document, File, Float, list_of, unsigned, warnings_field};
+use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -114,6 +114,18 @@ impl Document for CatModelResult {
         let ground_up = "Losses before deductibles and limits, if the exposure has any. The other losses are gross.";
         fields.extend([optional("ground_up", Type::Object(losses), ground_up), warnings_field()]);
         fields
+    }
+
+    fn numbers(&self) -> Numbers {
+        let mut numbers = Numbers::new();
+        for (prefix, losses) in [("", Some(&self.gross)), ("ground_up_", self.ground_up.as_ref())] {
+            let Some(Losses { aal, aal_stderr, oep, aep, tvar, .. }) = losses else { continue };
+            numbers.extend([(format!("{prefix}aal"), aal.0), (format!("{prefix}aal_stderr"), aal_stderr.0)]);
+            numbers.extend(oep.iter().map(|at| (format!("{prefix}oep_{}", at.return_period), at.loss.0)));
+            numbers.extend(aep.iter().map(|at| (format!("{prefix}aep_{}", at.return_period), at.loss.0)));
+            numbers.extend(tvar.iter().map(|at| (format!("{prefix}tvar_{}", at.return_period), at.loss.0)));
+        }
+        numbers
     }
 
     fn summary(&self) -> Summary {

@@ -4,13 +4,16 @@ use super::map::{self, Outline};
 use crate::fields::{Field, list, optional, required};
 use crate::results::format::{counted, estimate, grouped, percent};
 use crate::results::report::{Content, Heatmaps, Report, Summary, Table};
-use crate::results::{Document, File, Float, list_of, unsigned, warnings_field};
+use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_projections::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// Number of leading modes that have columns of their own in a sweep.
+const NUMBERED_MODES_MAX: usize = 10;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClimatePcaResult {
@@ -78,6 +81,17 @@ impl Document for ClimatePcaResult {
             ),
             warnings_field(),
         ]
+    }
+
+    fn numbers(&self) -> Numbers {
+        let explained = self.variance_fraction.iter().map(|fraction| fraction.0).sum();
+        let mut numbers =
+            vec![("explained_variance".into(), explained), ("total_variance".into(), self.total_variance.0)];
+        for (name, modes) in [("variance_fraction", &self.variance_fraction), ("eigenvalue", &self.eigenvalues)] {
+            let leading = (1..=NUMBERED_MODES_MAX).zip(modes);
+            numbers.extend(leading.map(|(mode, value)| (format!("{name}_{mode}"), value.0)));
+        }
+        numbers
     }
 
     fn summary(&self) -> Summary {

@@ -44,7 +44,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobFile, JobProgress, Metadata, Plan, PlanHints,
     SpecFault, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
 use result::Counter;
@@ -119,6 +119,28 @@ impl Adapter for Command {
 
     fn is_permanent(&self, code: &str) -> bool {
         matches!(code, "program-not-found" | "arguments-too-long" | "unsafe-path")
+    }
+
+    fn accepts_files(&self) -> bool {
+        true
+    }
+
+    fn plan_with_files(
+        &self,
+        spec: &[u8],
+        _hints: PlanHints,
+        files: &[JobFile],
+        blobs: &dyn Blobs,
+    ) -> Result<Plan, Fault> {
+        let input = |JobFile { path, digest, offset, bytes, is_executable }| InputFile {
+            path,
+            digest,
+            offset,
+            bytes,
+            executable: is_executable,
+            shared: true,
+        };
+        plan::plan(spec, files.iter().cloned().map(input).collect(), blobs)
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {

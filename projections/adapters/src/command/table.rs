@@ -34,6 +34,7 @@ pub(super) const SEPARATOR: char = '\0';
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     columns: Vec<String>,
+    headings: Vec<String>,
     /// The rows, one after the other.
     pub(super) text: String,
     /// The offset in `text` of each row, followed by the length of `text`.
@@ -51,7 +52,9 @@ impl Table {
         let (line, header) = records.next_record()?.ok_or_else(|| empty("the table is empty"))?;
         let names = column_names(line, &header)?;
         let columns = names.iter().flatten().cloned().collect();
-        let mut table = Table { columns, text: String::with_capacity(csv.len()), starts: vec![0] };
+        let named = header.iter().zip(&names).filter(|(_, name)| name.is_some());
+        let headings = named.map(|(heading, _)| heading.trim().into()).collect();
+        let mut table = Table { columns, headings, text: String::with_capacity(csv.len()), starts: vec![0] };
         while let Some((line, fields)) = records.next_record()? {
             // Spreadsheets write rows of bare delimiters for cells that once had contents.
             if fields.len() == 1 || fields.iter().any(|field| !field.is_empty()) {
@@ -65,6 +68,11 @@ impl Table {
     /// Returns the names of the parameters.
     pub fn columns(&self) -> &[String] {
         &self.columns
+    }
+
+    /// Returns the heading from which each of the [`Table::columns`] got its name. The first may be empty.
+    pub fn headings(&self) -> &[String] {
+        &self.headings
     }
 
     pub fn row_count(&self) -> usize {

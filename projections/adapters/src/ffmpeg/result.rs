@@ -4,7 +4,7 @@ use super::spec::Spec;
 use crate::fields::{Field, Type, list, optional, required};
 use crate::results::format::{counted, rounded_to};
 use crate::results::report::{Content, FollowUp, Report, Summary};
-use crate::results::{Document, File, list_of, unsigned, warnings_field};
+use crate::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -66,6 +66,13 @@ impl Document for FfmpegResult {
             required("agent_class", Type::String, "The ffmpeg build and CPU class used."),
             warnings_field(),
         ]
+    }
+
+    fn numbers(&self) -> Numbers {
+        let (frames, (width, height)) = (self.frames, self.resolution);
+        let counts = [("frames", frames), ("width", width), ("height", height)];
+        let counts = counts.map(|(name, count)| (name.into(), f64::from(count)));
+        [("output_bytes".into(), self.output.bytes as f64)].into_iter().chain(counts).collect()
     }
 
     fn summary(&self) -> Summary {

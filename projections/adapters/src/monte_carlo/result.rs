@@ -5,7 +5,7 @@ use super::params::Params;
 use crate::fields::{Field, Type, optional, required};
 use crate::results::format::{counted, estimate, grouped, percent, round_step, rounded, rounded_to};
 use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
-use crate::results::{Document, Float, list_of, unsigned, warnings_field};
+use crate::results::{Document, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -99,6 +99,16 @@ impl Document for MonteCarloResult {
             optional("quantiles", list_of(Type::Object(quantile)), "Quantiles; `null` if not requested."),
             warnings_field(),
         ]
+    }
+
+    fn numbers(&self) -> Numbers {
+        let moments = [("mean", Some(self.mean)), ("stderr", self.stderr), ("variance", self.variance)];
+        let quantiles =
+            self.quantiles.iter().flatten().flat_map(|Quantile { q, value, expected_shortfall, .. }| {
+                [(format!("quantile_{}", q.0), value.0), (format!("expected_shortfall_{}", q.0), expected_shortfall.0)]
+            });
+        let moments = moments.into_iter().filter_map(|(name, value)| Some((name.into(), value?.0)));
+        moments.chain(quantiles).chain([("min".into(), self.min.0), ("max".into(), self.max.0)]).collect()
     }
 
     fn summary(&self) -> Summary {

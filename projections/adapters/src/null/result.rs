@@ -3,7 +3,7 @@
 use crate::fields::{Field, required};
 use crate::results::format::grouped;
 use crate::results::report::{Report, Summary};
-use crate::results::{Document, unsigned};
+use crate::results::{Document, Numbers, unsigned};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_projections::adapter::Metadata;
@@ -20,6 +20,10 @@ impl Document for NullResult {
 
     fn fields() -> Vec<Field> {
         vec![required("shards", unsigned(), "Number of completed shards.")]
+    }
+
+    fn numbers(&self) -> Numbers {
+        vec![("shards".into(), self.shards as f64)]
     }
 
     fn summary(&self) -> Summary {

@@ -22,6 +22,9 @@ use serde_json::Value;
 /// Version of the document format, written to `format`.
 const FORMAT: u64 = 1;
 
+/// Figures with their names, which are the headings of columns.
+pub type Numbers = Vec<(String, f64)>;
+
 /// The result document of one kind of job.
 pub trait Document: Serialize + DeserializeOwned {
     /// The kind's name, written to `kind`.
@@ -34,6 +37,11 @@ pub trait Document: Serialize + DeserializeOwned {
 
     /// Returns the one-line form shown in job lists.
     fn summary(&self) -> Summary;
+
+    /// Returns the figures by which the jobs of a sweep are compared, starting with the headline figure.
+    fn numbers(&self) -> Numbers {
+        Vec::new()
+    }
 
     /// Returns the rest of the report; the caller sets its `summary`. `spec` and `metadata` are the job's, as returned by
     /// the REST API; details that depend on them are omitted if they cannot be read.
@@ -67,6 +75,8 @@ pub struct ResultFormat {
     /// All fields, including `kind` and `format`.
     pub fields: fn() -> Vec<Field>,
     pub summary: fn(&[u8]) -> serde_json::Result<Summary>,
+    /// Those of [`Document::numbers`] that are finite.
+    pub numbers: fn(&[u8]) -> serde_json::Result<Numbers>,
     pub report: fn(&[u8], &Value, &Metadata) -> serde_json::Result<Report>,
 }
 
@@ -80,6 +90,10 @@ impl ResultFormat {
                 [kind, format].into_iter().chain(D::fields()).collect()
             },
             summary: |document| Ok(serde_json::from_slice::<D>(document)?.summary()),
+            numbers: |document| {
+                let numbers = serde_json::from_slice::<D>(document)?.numbers();
+                Ok(numbers.into_iter().filter(|(_, number)| number.is_finite()).collect())
+            },
             report: |document, spec, metadata| {
                 let document: D = serde_json::from_slice(document)?;
                 Ok(Report { summary: document.summary(), ..document.report(spec, metadata) })

@@ -64,6 +64,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         Rejection::internal("the spec is not in canonical form")
     })?;
 
+    super::dependencies::admit(world, e, adapter)?;
     check_inputs_exist(world, e)?;
     tasks::reuse::admit(world, e, adapter)?;
     check_verifiable(world, e, adapters)?;

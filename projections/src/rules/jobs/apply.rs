@@ -135,6 +135,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     let cause = pending.map(|pending| pending.cause).or_else(|| match e.code.as_str() {
         Failure::DEADLINE => None,
         Failure::TASKS => world.jobs.tasks_failed_at(e.job),
+        Failure::DEPENDENCY => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
         Failure::QUOTA | Failure::NO_PRICE | Failure::ACCUMULATOR_TOO_LARGE => {
             world.jobs[e.job].stages.last().map(|stage| stage.planned)
         }

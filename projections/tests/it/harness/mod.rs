@@ -289,6 +289,7 @@ impl Hub {
                 let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
                 StagePlanned { job: id, stage, try_number, shards, last: plan.last, plan_body: plan.body }.into()
             }
+            EffectId::List { job } => JobInputsListed { job, digests: Vec::new(), is_complete: true }.into(),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
             EffectId::Reduce { job: id, version } => {
                 let last = job.stages.len() as u16 - 1;

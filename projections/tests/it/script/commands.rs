@@ -278,6 +278,9 @@ impl Runner {
         }
         job.priority = command.number("priority", 5) as u8;
         job.allow_wait = command.has("wait");
+        let (folder, has_succeeded) = (command.text("folder"), command.has("succeeded"));
+        let dependency = |name: &String| Dependency { job: self.jobs[name], folder: folder.clone(), has_succeeded };
+        job.after = command.list("after").iter().map(dependency).collect();
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
         }

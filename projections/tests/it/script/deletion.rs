@@ -20,7 +20,10 @@ impl Runner {
                 return Some(BlobRecorded { project, job: Some(job), name: output, ..blob(name) }.into());
             }
             [job, "lists", name] => {
-                return Some(JobInputsListed { job: self.jobs[job], digests: vec![blob(name).digest] }.into());
+                return Some(
+                    JobInputsListed { job: self.jobs[job], digests: vec![blob(name).digest], is_complete: false }
+                        .into(),
+                );
             }
             ["delete" | "expire", "blob", name] => BlobDeleted { project, digest: blob(name).digest }.into(),
             ["delete" | "expire", "job", name] => {

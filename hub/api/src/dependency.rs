@@ -1,0 +1,77 @@
+//! Dependencies between jobs, and references to the output files of earlier jobs.
+
+use crate::fields::formats::{self, format, valid};
+use crate::fields::{Request, request};
+use forge_adapters::fields::{self, Type};
+use forge_event::limits::{DEPENDENCIES_MAX, NAME_BYTES_MAX};
+use forge_event::{Dependency, JobId};
+use forge_projections::adapter::Adapter;
+use forge_projections::rules::is_dependency_folder;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use utoipa::ToSchema;
+
+request! {
+    /// An earlier job of the same project that has to succeed first.
+    pub struct DependencyRequest {
+        /// The job's ID. It may be active, or have succeeded at any time.
+        job: String = required(formats::id::<JobId>("a job ID", "j1842")),
+        /// The folder in which a command finds the job's output files. Defaults to the job's ID; empty for no files.
+        folder: Option<String> = optional(folder()),
+    }
+}
+
+/// The type of a request's `after` field.
+pub(crate) fn list() -> Type {
+    fields::list(DependencyRequest::describe(), 0..=DEPENDENCIES_MAX)
+}
+
+fn folder() -> Type {
+    let expected = "a relative path of up to 255 bytes without `..`, or `.`, or an empty string";
+    format(expected, "fits", json!({"maxLength": NAME_BYTES_MAX}), |text| text.is_empty() || is_dependency_folder(text))
+}
+
+impl DependencyRequest {
+    /// Converts a validated request for a job of `adapter`'s kind. The hub has yet to look up the dependency.
+    pub(crate) fn into_dependency(self, adapter: &dyn Adapter) -> Dependency {
+        let folder = self.folder.or_else(|| adapter.accepts_files().then(|| self.job.clone()));
+        Dependency { job: valid(&self.job), folder: folder.filter(|folder| !folder.is_empty()), has_succeeded: false }
+    }
+}
+
+impl From<&Dependency> for DependencyRequest {
+    fn from(dependency: &Dependency) -> DependencyRequest {
+        let folder = Some(dependency.folder.clone().unwrap_or_default());
+        DependencyRequest { job: dependency.job.to_string(), folder }
+    }
+}
+
+/// A job that has to succeed before another one starts.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct JobDependency {
+    #[schema(example = "j1800")]
+    pub job: String,
+    /// The folder in which the dependent job finds this one's output files. Null if it gets none.
+    #[schema(example = "fits")]
+    pub folder: Option<String>,
+}
+
+impl From<&Dependency> for JobDependency {
+    fn from(dependency: &Dependency) -> JobDependency {
+        JobDependency { job: dependency.job.to_string(), folder: dependency.folder.clone() }
+    }
+}
+
+/// Splits a reference to an output file into the job and the file's path, or returns `None` if `text` is not one.
+///
+/// # Examples
+/// ```
+/// use forge_api::dependency::output_reference;
+///
+/// assert_eq!(output_reference("j12:C.npy"), Some((forge_event::JobId(12), "C.npy")));
+/// assert_eq!(output_reference("blake3:41c7"), None);
+/// ```
+pub fn output_reference(text: &str) -> Option<(JobId, &str)> {
+    let (job, path) = text.split_once(':')?;
+    Some((job.parse().ok()?, path))
+}

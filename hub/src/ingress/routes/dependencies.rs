@@ -1,0 +1,222 @@
+//! Looks up the earlier jobs that a submission names: its dependencies, and the output files that its spec refers to.
+
+use crate::budget::Meter;
+use crate::handle::Hub;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiError;
+use crate::ingress::view::retired_problem;
+use crate::ingress::work;
+use crate::job_files::SucceededJob;
+use crate::storage::blobs::View;
+use forge_adapters::faults::{excerpt, suggestion};
+use forge_api::dependency::output_reference;
+use forge_api::submit::{self, Submission};
+use forge_api::{Code, Problem};
+use forge_event::*;
+use forge_projections::adapter::{Blobs, Fault, JobFile};
+use forge_projections::jobs::JobState;
+use forge_projections::{Committed, FieldFault, Rejection, World, rules};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// Maximum number of a job's files that an error lists.
+const LISTED_FILES_MAX: usize = 8;
+/// Size of the parts in which a file is copied.
+const PART_BYTES: u64 = 1 << 20;
+
+/// Checks a submission's dependencies, including retired ones, and marks those that have succeeded.
+///
+/// # Errors
+/// 422 if one is not a job of the project, or can no longer succeed.
+pub async fn look_up(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), ApiError> {
+    if fact.after.is_empty() {
+        return Ok(());
+    }
+    request.barrier().await?;
+    let ids: Vec<JobId> = fact.after.iter().map(|dependency| dependency.job).collect();
+    let check = |world: &World| -> Result<(), Rejection> {
+        for (position, dependency) in fact.after.iter_mut().enumerate() {
+            dependency.has_succeeded = false;
+            rules::check_dependency(world, fact.project, position, dependency)?;
+            dependency.has_succeeded = world.jobs[dependency.job].state == JobState::Succeeded;
+        }
+        Ok(())
+    };
+    Ok(request.hub().read_jobs(&ids, check).map_err(retired_problem)??)
+}
+
+/// Commits a submission that may have dependencies.
+///
+/// # Errors
+/// As for [`look_up`] and [`ApiRequest::commit`].
+pub async fn commit(request: &ApiRequest, body: &Value, mut fact: JobSubmitted) -> Result<Committed, ApiError> {
+    if fact.after.is_empty() || request.earlier_commit(body)?.is_some() {
+        return request.commit(body, fact).await;
+    }
+    look_up(request, &mut fact).await?;
+    loop {
+        let rejected = match request.commit(body, fact.clone()).await {
+            Err(error) if error.0.errors.iter().any(|field| field.pointer.starts_with("#/after/")) => error,
+            outcome => return outcome,
+        };
+        // The leader does not find a dependency that has finished and retired since it was looked up.
+        let before = fact.after.clone();
+        look_up(request, &mut fact).await?;
+        if fact.after == before {
+            return Err(rejected);
+        }
+    }
+}
+
+/// The references to one job's output files: for each path, the JSON pointers of the fields that have it.
+type References = BTreeMap<String, Vec<String>>;
+
+/// Validates the body of a submission, after replacing each `JOB:PATH` in its spec with the digest of that output file.
+///
+/// # Errors
+/// 422 for invalid fields, or 403 if a file has to be copied and the key may not upload blobs.
+pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Value) -> Result<Submission, ApiError> {
+    let adapters = request.hub().adapters();
+    let mut references = BTreeMap::new();
+    // The strings in a command's spec are the user's own, and it has `after` for this purpose.
+    if body["kind"].as_str().and_then(|kind| adapters.newest(kind)).is_some_and(|adapter| !adapter.accepts_files()) {
+        find_references(&body["spec"], "/spec", &mut references);
+    }
+    if references.is_empty() {
+        return Ok(submit::read(body, project, adapters)?);
+    }
+    request.barrier().await?;
+    let (hub, store) = (request.hub().clone(), request.rest.blobs.clone());
+    let uploader = request.has_scope(Scope::Blobs).then_some(request.key);
+    let runtime = tokio::runtime::Handle::current();
+    let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
+        let view = View::new(&store, runtime.clone(), meter.stop(), project, None);
+        let blobs = meter.watch(&view);
+        let resolver = Resolver { hub: &hub, project, view: &view, blobs: &blobs, uploader };
+        let mut digests = Vec::new();
+        for (job, paths) in &references {
+            resolver.resolve(*job, paths, &mut digests)?;
+        }
+        Ok(digests)
+    };
+    let mut resolved = body.clone();
+    for (pointer, digest) in work::run(request, Some(project), resolve_all).await?? {
+        *resolved.pointer_mut(&pointer).expect("the reference was found there") = digest.to_string().into();
+    }
+    Ok(submit::read(&resolved, project, adapters)?)
+}
+
+fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, References>) {
+    let below = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+    match value {
+        Value::String(text) => {
+            if let Some((job, path)) = output_reference(text) {
+                found.entry(job).or_default().entry(path.into()).or_default().push(pointer.into());
+            }
+        }
+        // No spec has keys this long, and each reference would copy them.
+        _ if pointer.len() > limits::NAME_BYTES_MAX => {}
+        Value::Array(items) => {
+            items.iter().enumerate().for_each(|(at, item)| find_references(item, &below(&at.to_string()), found));
+        }
+        Value::Object(fields) => {
+            let fields = fields.iter().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX);
+            fields.for_each(|(key, item)| find_references(item, &below(key), found));
+        }
+        _ => {}
+    }
+}
+
+fn invalid(pointer: &str, code: &str, detail: String, fix: Option<String>) -> Problem {
+    Problem::fields(vec![FieldFault { pointer: pointer.into(), code: code.into(), detail, fix }])
+}
+
+/// Turns references into digests. All methods block.
+struct Resolver<'a> {
+    hub: &'a Hub,
+    project: ProjectId,
+    view: &'a View<'a>,
+    blobs: &'a dyn Blobs,
+    /// The request's key, if it may upload blobs.
+    uploader: Option<KeyId>,
+}
+
+impl Resolver<'_> {
+    fn resolve(&self, id: JobId, references: &References, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
+        let first = references.values().flatten().next().map_or("/spec", String::as_str);
+        let job = self.succeeded_job(id, first)?;
+        let (mut files, mut listed, mut count) = (BTreeMap::new(), Vec::new(), 0);
+        let mut visit = |file: JobFile| {
+            count += 1;
+            listed.extend((count <= LISTED_FILES_MAX).then(|| file.path.clone()));
+            if references.contains_key(&file.path)
+                && let Some(other) = files.insert(file.path.clone(), file)
+            {
+                return Err(Fault::new("path-collision", format!("several tasks of {id} wrote `{}`", other.path)));
+            }
+            Ok(())
+        };
+        job.visit_files(self.hub, self.blobs, &mut visit).map_err(|fault| failure(first, fault))?;
+        for (path, pointers) in references {
+            let Some(file) = files.get(path) else {
+                let fix = match count {
+                    0 => format!("{id} has no output files at all; name another job"),
+                    1..=LISTED_FILES_MAX => suggestion(path, &listed.iter().map(String::as_str).collect::<Vec<_>>()),
+                    _ => format!("use a path such as `{}`, as `forge job result {id} --save` would", listed[0]),
+                };
+                let detail = format!("{id} has no output file `{}`", excerpt(path));
+                return Err(invalid(&pointers[0], Code::BlobMissing.name(), detail, Some(fix)));
+            };
+            let digest = self.blob_of(file, &pointers[0])?;
+            digests.extend(pointers.iter().map(|pointer| (pointer.clone(), digest)));
+        }
+        Ok(())
+    }
+
+    fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<SucceededJob, Problem> {
+        let state = |world: &World| world.jobs.get(id).filter(|job| job.project() == self.project).map(|job| job.state);
+        let reject = |code, detail, fix| Err(invalid(pointer, code, detail, Some(fix)));
+        match self.hub.read_jobs(&[id], state).map_err(retired_problem)? {
+            Some(JobState::Succeeded) => {
+                if let Some(job) = SucceededJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
+                    return Ok(job);
+                }
+            }
+            Some(state) if state.is_final() => {
+                let fix = format!("run `forge job retry {id}`, and use the new job");
+                return reject("dependency-failed", format!("{id} {}", state.outcome()), fix);
+            }
+            Some(_) => {
+                let detail = format!("{id} has not finished, and a spec's files are validated when it is submitted");
+                return reject("not-finished", detail, format!("run `forge job wait {id}` first"));
+            }
+            None => {}
+        }
+        reject("unknown-job", format!("job {id} does not exist in this project"), "look it up with `forge jobs`".into())
+    }
+
+    /// Returns the blob that is exactly this file. A file that shares its blob with others is copied to an upload.
+    fn blob_of(&self, file: &JobFile, pointer: &str) -> Result<Digest, Problem> {
+        let size = self.hub.read(|world| world.tenants.blobs().get(self.project, &file.digest).map(|blob| blob.bytes));
+        if file.offset == 0 && size == Some(file.bytes) {
+            return Ok(file.digest);
+        }
+        let Some(key) = self.uploader else {
+            let detail = format!("`{}` has to be copied to a blob of its own, which requires scope blobs", file.path);
+            return Err(Problem::new(Code::Forbidden, detail).with("missing_scope", Scope::Blobs.name()));
+        };
+        let mut parts = (0..file.bytes).step_by(PART_BYTES as usize).map(|at| {
+            let mut part = vec![0; (file.bytes - at).min(PART_BYTES) as usize];
+            self.blobs.read(&file.digest, file.offset + at, &mut part).map(|()| part)
+        });
+        self.view.upload(key, &file.path, &mut parts).map_err(|fault| failure(pointer, fault))
+    }
+}
+
+fn failure(pointer: &str, Fault { code, detail }: Fault) -> Problem {
+    match code {
+        "path-collision" => invalid(pointer, code, detail, None),
+        ShardReportedFailed::OVER_QUOTA => Problem::new(Code::QuotaExceeded, detail),
+        _ => Problem::new(Code::BlobStoreUnavailable, detail),
+    }
+}

@@ -1,0 +1,110 @@
+//! The table of a sweep, which is built from the jobs that have its label.
+
+use crate::budget::Meter;
+use crate::handle::retired::Reader;
+use crate::ingress::long_poll::LongPoll;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use crate::ingress::view::{View, retired_problem};
+use crate::ingress::work;
+use crate::job_files;
+use crate::storage::blobs::View as BlobView;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_adapters::faults::excerpt;
+use forge_api::sweep::{self, JOBS_MAX, Sweep};
+use forge_api::{Code, Problem};
+use forge_event::{JobId, ProjectId};
+use forge_projections::World;
+use forge_projections::adapter::Blobs;
+use forge_projections::jobs::{Job, JobState};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+/// Returns a sweep as a table, with the varied parameters and the numeric results of each job.
+///
+/// A sweep consists of the project's jobs whose label `sweep` is its ID. Their labels `each.NAME` are the parameters.
+#[utoipa::path(get, path = "/v1/sweeps/{id}", operation_id = "getSweep", tag = "jobs",
+    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for all of its jobs to finish. Cannot be combined with `at`")),
+    responses((status = 200, body = Sweep)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let (project, wait) = (request.project()?, LongPoll::parse(&request)?);
+    let view = request.view().await?;
+    if let Some(wait) = wait {
+        if view.is_past() {
+            return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
+        }
+        let world = view.read(World::clone);
+        let mut open: Vec<JobId> = in_state(&world, project, &id).collect();
+        drop(world);
+        let have_ended = |world: &World| {
+            open.retain(|job| !world.jobs.has_ended(*job));
+            open.is_empty()
+        };
+        wait.until(&request, have_ended).await;
+        request.recheck_key()?;
+    }
+    let view = Arc::new(view.fixed());
+    let (hub, store, pinned) = (request.hub().clone(), request.rest.blobs.clone(), view.clone());
+    let runtime = tokio::runtime::Handle::current();
+    let build = move |meter: &Meter| {
+        let blobs = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);
+        let built = hub.retired().scan(|retired| table(&id, project, &pinned, retired, &meter.watch(&blobs)));
+        built.map_err(retired_problem)?
+    };
+    let sweep = work::run(&request, Some(project), build).await??;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &sweep), view.index())))
+}
+
+/// Returns the sweep's jobs that have not retired.
+fn in_state<'a>(world: &'a World, project: ProjectId, id: &'a str) -> impl Iterator<Item = JobId> {
+    let jobs = world.jobs.of_project_from(project, JobId(0));
+    jobs.filter(move |job| sweep::id_of(&world.jobs[*job].submitted) == Some(id))
+}
+
+fn table(
+    id: &str,
+    project: ProjectId,
+    view: &View,
+    retired: &Reader,
+    blobs: &dyn Blobs,
+) -> io::Result<Result<Sweep, Problem>> {
+    let world = view.read(World::clone);
+    let mut ids: BTreeSet<JobId> = in_state(&world, project, id).take(JOBS_MAX + 1).collect();
+    // The projection may be ahead of the state.
+    ids.extend(retired.of_sweep(project, id, JOBS_MAX + 1)?.into_iter().filter(|job| world.jobs.may_be_retired(*job)));
+    if ids.is_empty() {
+        return Ok(Err(Problem::not_found(format!("sweep {}", excerpt(id)))));
+    }
+    if ids.len() > JOBS_MAX {
+        let problem = Problem::new(Code::NotSupported, format!("the sweep has more than {JOBS_MAX} jobs"));
+        return Ok(Err(problem.with_fix("list its jobs by their label instead, or delete some")));
+    }
+    let mut jobs = Vec::new();
+    for job in ids {
+        // One record at a time, since each may have a large spec and result.
+        let mut shown = world.clone();
+        if world.jobs.get(job).is_none() {
+            let Some(record) = retired.get(job)? else { continue };
+            shown.reinstate(record);
+        }
+        let known = &shown.jobs[job];
+        match numbers(job, known, blobs) {
+            Ok(numbers) => jobs.push((view.job(job, known, &shown), numbers)),
+            Err(problem) => return Ok(Err(problem)),
+        }
+    }
+    Ok(Ok(Sweep::of(id, jobs, world.head.events)))
+}
+
+fn numbers(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Vec<(String, f64)>, Problem> {
+    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded);
+    let Some((result, format)) = result.zip(forge_adapters::result_format(&job.submitted.kind)) else {
+        return Ok(Vec::new());
+    };
+    let document = blobs.ensure_wanted().and_then(|()| job_files::document(result, blobs)).map_err(|fault| {
+        Problem::new(Code::BlobStoreUnavailable, format!("failed to read the result of {id}: {}", fault.detail))
+    })?;
+    Ok((format.numbers)(&document).unwrap_or_default())
+}

@@ -1,0 +1,97 @@
+//! Jobs that run after others: which dependencies are admitted, and how a failure reaches the jobs that wait for it.
+
+use super::decide::fail;
+use crate::adapter::Adapter;
+use crate::jobs::JobState;
+use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
+use crate::rules::decide::Decider;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX, NAME_BYTES_MAX};
+use forge_event::*;
+
+/// Maximum number of dependencies of a project's open jobs together. It also bounds the number of jobs that are
+/// waiting, and so the cost of the event that ends a dependency.
+const PROJECT_DEPENDENCIES_MAX: u64 = 4096;
+/// An upper bound on the encoded size of a dependency without its folder.
+const DEPENDENCY_BYTES: usize = 16;
+
+/// Returns whether `path` is `.`, or a relative path that cannot leave the folder that it starts from.
+pub fn is_dependency_folder(path: &str) -> bool {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains(char::is_control);
+    path == "." || (path.len() <= NAME_BYTES_MAX && path.split('/').all(is_name))
+}
+
+fn invalid(pointer: String, code: &str, detail: String, fix: String) -> Rejection {
+    Rejection::Invalid(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: Some(fix) }])
+}
+
+/// Checks that a job of `project` can depend on `dependency`, which is at `position` in its `after`.
+///
+/// # Errors
+/// If the dependency is not a job of the project, or can no longer succeed. One that has retired is found only if it
+/// [has succeeded](Dependency::has_succeeded) or has been [reinstated](World::reinstate).
+pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
+    let (id, pointer) = (dependency.job, format!("/after/{position}/job"));
+    let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
+    match job.map(|job| job.state) {
+        None if dependency.has_succeeded && world.jobs.may_be_retired(id) => Ok(()),
+        None => {
+            let detail = format!("job {id} does not exist in this project");
+            Err(invalid(pointer, "unknown-job", detail, "look up its ID with `forge job list`".into()))
+        }
+        Some(state @ (JobState::Failed | JobState::Cancelled)) => {
+            let folder = dependency.folder.as_ref().map_or(String::new(), |folder| format!("={folder}"));
+            let fix = format!("run `forge job retry {id}`, and depend on the new job with `--after JOB{folder}`");
+            Err(invalid(pointer, "dependency-failed", format!("dependency {id} {}", state.outcome()), fix))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
+    let folders = || e.after.iter().filter_map(|dependency| dependency.folder.as_deref());
+    ensure(e.after.len() <= DEPENDENCIES_MAX && folders().all(is_dependency_folder), || {
+        Rejection::internal("too many dependencies, or an invalid folder")
+    })?;
+    let bytes = e.spec.len() + e.after.len() * DEPENDENCY_BYTES + folders().map(str::len).sum::<usize>();
+    // The event has to fit into a batch.
+    let reused_runs = e.reuses.as_ref().map_or(0, |reuse| reuse.pending.0.len());
+    ensure(e.after.is_empty() || (bytes <= INLINE_BYTES_MAX && reused_runs <= Reuse::runs_max(bytes)), || {
+        let detail = "the dependencies are too large next to the rest of the job; use fewer, or shorter folders";
+        Rejection::invalid("/after", "too-large-inline", detail)
+    })?;
+    let mut seen = BTreeSet::new();
+    for (position, dependency) in e.after.iter().enumerate() {
+        let id = dependency.job;
+        ensure(seen.insert(id), || {
+            Rejection::out_of_range(&format!("/after/{position}/job"), format!("{id} is listed more than once"))
+        })?;
+        ensure(dependency.folder.is_none() || adapter.accepts_files(), || {
+            let detail = format!("a `{}` job has no folder for the outputs of {id}", e.kind);
+            let fix = format!("omit the folder; once {id} has succeeded, a file field accepts `{id}:FILE`");
+            invalid(format!("/after/{position}/folder"), "not-supported", detail, fix)
+        })?;
+        check_dependency(world, e.project, position, dependency)?;
+    }
+    let count = world.jobs.load(e.project).dependency_count;
+    ensure(count + e.after.len() as u64 <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+        detail: format!(
+            "the open jobs of project {} already have {count} dependencies, and the limit is \
+             {PROJECT_DEPENDENCIES_MAX}; retry when some have finished",
+            e.project
+        ),
+    })
+}
+
+/// Fails the jobs with a dependency that did not succeed, which in turn fails their own dependents. Those that do not
+/// fit into this batch stay on the list, which wakes the leader again.
+pub fn fail_unmet(d: &mut Decider<'_>) {
+    while let Some((job, unmet)) = d.world.jobs.dependencies().first_unmet()
+        && !d.is_full()
+    {
+        fail(d, job, unmet.failure());
+    }
+}
