@@ -238,6 +238,15 @@ impl Client {
         })
     }
 
+    /// Like [`Client::send`], for one of many writes. Its idempotency key depends on `name`, not on earlier requests.
+    pub async fn send_as(&self, request: Request, name: &str) -> Result<Response, Failure> {
+        self.try_nodes(&request, Some(&format!("{}.{name}", self.idempotency_keys.first()))).await
+    }
+
+    pub fn idempotency_keys(&self) -> &IdempotencyKeys {
+        &self.idempotency_keys
+    }
+
     async fn try_nodes(&self, request: &Request, key: Option<&str>) -> Result<Response, Failure> {
         let started = Instant::now();
         let mut backoff = BACKOFF_MIN;

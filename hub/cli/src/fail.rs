@@ -68,6 +68,15 @@ impl Failure {
         self
     }
 
+    /// Puts `context` before the message.
+    pub fn with_context(mut self, context: &str) -> Failure {
+        self.detail = format!("{context}: {}", self.detail);
+        if let Some(problem) = &mut self.problem {
+            problem.detail.clone_from(&self.detail);
+        }
+        self
+    }
+
     /// Replaces the hub's suggestions, which refer to JSON fields, with `fixes` if there are any.
     pub fn with_fixes_from(mut self, fixes: impl FnOnce(&Problem) -> Vec<String>) -> Failure {
         if let Some(fixes) = self.problem.as_deref().map(fixes).filter(|fixes| !fixes.is_empty()) {

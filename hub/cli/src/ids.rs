@@ -3,11 +3,24 @@
 use crate::client::{Client, path};
 use crate::fail::Failure;
 use crate::output::join;
-use forge_event::ShardId;
+use forge_event::{Digest, ShardId};
 use serde::Deserialize;
 
 /// Maximum number of candidates listed for an ambiguous prefix.
 const CANDIDATES_MAX: usize = 10;
+
+/// Number of random bytes in a sweep's ID, which is `s` followed by their hex digits.
+const SWEEP_ID_BYTES: usize = 5;
+
+/// Returns the ID of the sweep that a command submits. Repeating the command with its idempotency key continues the sweep.
+pub fn sweep(idempotency_key: &str) -> String {
+    format!("s{}", forge_event::digest::hex(&Digest::of(idempotency_key.as_bytes()).0[..SWEEP_ID_BYTES]))
+}
+
+pub fn is_sweep(text: &str) -> bool {
+    let is_hex = |digits: &str| digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    text.strip_prefix('s').is_some_and(|digits| digits.len() == 2 * SWEEP_ID_BYTES && is_hex(digits))
+}
 
 /// A REST resource whose objects can be looked up.
 pub struct Resource {
@@ -39,6 +52,10 @@ impl Resource {
             return Ok(text.into());
         }
         let (name, is_job) = (self.name, self.name == JOB.name);
+        if is_job && is_sweep(text) {
+            let fix = format!("name one of the jobs in `forge jobs --sweep {text}`");
+            return Err(Failure::usage(format!("{text} is a sweep, but this needs a single job")).with_fix(fix));
+        }
         let newest = async |filter: &str, value: Option<&str>, count: usize| {
             let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from))]);
             Ok::<_, Failure>(client.list::<Named>(&path, count).await?.data)

@@ -291,7 +291,7 @@ pub fn join<T>(items: impl IntoIterator<Item = T>, separator: &str, render: impl
     items.into_iter().map(render).collect::<Vec<_>>().join(separator)
 }
 
-fn state_with_symbol(state: &str) -> String {
+pub fn state_with_symbol(state: &str) -> String {
     let symbol = match state {
         "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",

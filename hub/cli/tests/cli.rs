@@ -15,6 +15,8 @@ mod fleet;
 
 #[path = "cli/pruning.rs"]
 mod pruning;
+#[path = "cli/sweeps.rs"]
+mod sweeps;
 
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};

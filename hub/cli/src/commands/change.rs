@@ -1,7 +1,8 @@
 //! `forge job set` and `forge job retry`.
 
+use super::after::After;
 use super::submit::labels;
-use super::{CommandResult, Session, job};
+use super::{CommandResult, Session, job, sweep};
 use crate::body::Body;
 use crate::client::Request;
 use crate::fail::Failure;
@@ -67,8 +68,14 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     job::print(session, Request::patch(format!("/v1/jobs/{id}"), &body)).await
 }
 
-pub async fn retry(session: &Session, id: &str, changes: &Changes, wait: bool) -> CommandResult {
-    let body = changes.request()?;
+pub async fn retry(session: &Session, id: &str, after: &After, changes: &Changes, wait: bool) -> CommandResult {
+    let mut body = crate::body::to_json(&changes.request()?);
+    if let Some(after) = after.resolve(&session.client).await? {
+        body["after"] = crate::body::to_json(&after);
+    }
+    if ids::is_sweep(id) {
+        return sweep::retry(session, id, &body, wait).await;
+    }
     let id = ids::JOB.find(&session.client, id).await?;
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
     if wait {

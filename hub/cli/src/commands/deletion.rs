@@ -13,6 +13,9 @@ use forge_api::retention::{ProjectRetention, ProjectRetentionRequest};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
+/// Maximum number of jobs that a prompt names.
+const NAMED_JOBS_MAX: usize = 10;
+
 #[derive(Serialize)]
 struct Deleted<'a> {
     deleted: &'a str,
@@ -48,10 +51,13 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
     if let Some(job) = jobs.first() {
         client.select_project(&job.project);
     }
-    let listed = join(&jobs, ", ", |job| match &job.name {
+    let mut listed = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
         Some(name) => format!("{} \"{name}\"", job.id),
         None => job.id.clone(),
     });
+    if jobs.len() > NAMED_JOBS_MAX {
+        listed += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
+    }
     let named = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
     let mut inputs: BTreeSet<String> = named.clone().map(|input| input.digest.clone()).collect();
     let mut files = "results and outputs".to_string();

@@ -3,7 +3,7 @@
 use super::{Session, blob};
 use crate::client::Request;
 use crate::fail::Failure;
-use crate::{each, spec_arguments};
+use crate::{each, ids, spec_arguments};
 use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
 use forge_adapters::fields::{Kind, Type};
 use forge_api::file::InputFile;
@@ -19,28 +19,47 @@ const MANIFEST: &str = "manifest";
 /// Number of concurrent uploads, which hides the latency of many small files.
 const UPLOADS_MAX: usize = 4;
 
-/// Replaces every `@FILE` in `spec` with the digest of that file, and uploads it.
+/// Replaces every `@FILE` in `specs` with the digest of that file, and uploads it once. Also resolves `last:FILE`.
 ///
 /// In a list, `@DIRECTORY` and `@PATTERN` stand for their files in name order.
-pub async fn upload(session: &Session, kind: &str, spec: &mut Value) -> Result<(), Failure> {
-    expand(spec)?;
-    let manifest = spec_arguments::describe(kind).and_then(|kind| take_long_list(&kind, spec));
-    let named = strings(spec).into_iter().filter_map(|value| file_of(value).map(Path::to_owned));
-    let files: BTreeSet<PathBuf> = named.chain(manifest.iter().flatten().cloned()).collect();
+pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Result<(), Failure> {
+    let kind = spec_arguments::describe(kind);
+    let (mut files, mut manifests) = (BTreeSet::new(), Vec::new());
+    for spec in specs.iter_mut() {
+        expand(spec)?;
+        let manifest = kind.as_ref().and_then(|kind| take_long_list(kind, spec));
+        files.extend(strings(spec).into_iter().filter_map(|value| file_of(value).map(Path::to_owned)));
+        files.extend(manifest.iter().flatten().cloned());
+        manifests.push(manifest);
+    }
+    let outputs: Vec<&mut Value> =
+        specs.iter_mut().flat_map(strings).filter(|value| output_of_last(value).is_some()).collect();
+    if !outputs.is_empty() {
+        let last = ids::JOB.find(&session.client, "last").await?;
+        outputs
+            .into_iter()
+            .for_each(|value| *value = output_of_last(value).map(|path| format!("{last}:{path}")).into());
+    }
     let digests = upload_all(session, files).await?;
-    for value in strings(spec) {
-        if let Some(file) = file_of(value) {
-            *value = digests[file].to_string().into();
+    for (spec, manifest) in specs.iter_mut().zip(manifests) {
+        for value in strings(spec) {
+            if let Some(file) = file_of(value) {
+                *value = digests[file].to_string().into();
+            }
+        }
+        if let Some(files) = manifest {
+            let failure = |error| Failure::from(anyhow::Error::new(error).context("writing the manifest"));
+            let directory = tempfile::tempdir().map_err(failure)?;
+            let path = directory.path().join("manifest.txt");
+            write_manifest(&path, &files, &digests).map_err(failure)?;
+            spec[MANIFEST] = blob::upload(session, &path).await?.0.to_string().into();
         }
     }
-    if let Some(files) = manifest {
-        let failure = |error| Failure::from(anyhow::Error::new(error).context("writing the manifest"));
-        let directory = tempfile::tempdir().map_err(failure)?;
-        let path = directory.path().join("manifest.txt");
-        write_manifest(&path, &files, &digests).map_err(failure)?;
-        spec[MANIFEST] = blob::upload(session, &path).await?.0.to_string().into();
-    }
     Ok(())
+}
+
+fn output_of_last(value: &Value) -> Option<&str> {
+    value.as_str()?.strip_prefix("last:")
 }
 
 async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {

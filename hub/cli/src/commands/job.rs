@@ -5,8 +5,7 @@ pub use super::submit::Submit;
 
 use super::job_filters::Filters;
 use super::{
-    CommandResult, Session, blob, change, confirm, deletion, explain, is_interactive, job_output, logs, plan, plot,
-    trace,
+    CommandResult, Session, blob, change, confirm, explain, is_interactive, job_output, logs, plan, plot, sweep, trace,
 };
 use crate::body::Body;
 use crate::client::{Request, path};
@@ -39,10 +38,11 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge job wait last --timeout 90s
   forge job wait j47 j52 j60
+  forge job wait s4b1d90aa41                  a sweep, as one table
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
-        /// Job IDs, name prefixes, or `last`
-        #[arg(required_unless_present_any = ["name", "labels", "kind", "state", "since", "until", "search"])]
+        /// Job or sweep IDs, name prefixes, or `last`
+        #[arg(required_unless_present_any = ["name", "labels", "sweep", "kind", "state", "since", "until", "search"])]
         ids: Vec<String>,
         #[command(flatten)]
         filters: Filters,
@@ -55,7 +55,7 @@ pub enum Verb {
         after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy"
     )]
     Result {
-        /// Job ID, name prefix, or `last`
+        /// Job or sweep ID, name prefix, or `last`
         id: String,
         /// Save the result document and the output files to this directory
         #[arg(long, value_name = "DIR")]
@@ -116,7 +116,7 @@ pub enum Verb {
     Explain(IdArgument),
     /// Cancel a job
     Cancel {
-        /// Job ID, name prefix, or `last`
+        /// Job or sweep ID, name prefix, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
@@ -134,7 +134,7 @@ pub enum Verb {
     },
     /// Pause a job; shards that are already running will finish
     Pause {
-        /// Job ID, name prefix, or `last`
+        /// Job or sweep ID, name prefix, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
@@ -142,14 +142,16 @@ pub enum Verb {
     },
     /// Resume a paused job
     Resume {
-        /// Job ID, name prefix, or `last`
+        /// Job or sweep ID, name prefix, or `last`
         id: String,
     },
     /// Resubmit a failed, cancelled or recalled job as a new job
     #[command(after_help = "Examples:\n  forge job retry last --wait\n  forge job retry j1842 --deadline 4h")]
     Retry {
-        /// Job ID, name prefix, or `last`
+        /// Job or sweep ID, name prefix, or `last`
         id: String,
+        #[command(flatten)]
+        after: super::after::After,
         #[command(flatten)]
         changes: Changes,
         /// Wait for the new job to finish
@@ -162,7 +164,7 @@ pub enum Verb {
   forge job delete last --inputs
   forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
     Delete {
-        /// Job IDs, name prefixes, or `last`
+        /// Job or sweep IDs, name prefixes, or `last`
         #[arg(required = true)]
         ids: Vec<String>,
         /// Also delete the files that their specs or manifests name, unless another job holds them
@@ -219,6 +221,12 @@ const SHARDS: &[Column<Shard>] = &[
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
+        Verb::Show(IdArgument { id }) if ids::is_sweep(&id) => sweep::show(session, &id, None).await,
+        Verb::Result { id, save, .. } if ids::is_sweep(&id) => sweep::show(session, &id, save.as_deref()).await,
+        Verb::Cancel { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "cancel", reason).await,
+        Verb::Pause { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "pause", reason).await,
+        Verb::Resume { id } if ids::is_sweep(&id) => sweep::transition(session, &id, "resume", None).await,
+
         Verb::Plan(request) => plan::run(session, request).await,
         Verb::Submit(request) => submit(session, request).await,
         Verb::List(List { filters, limit, all }) => list(session, &filters, if all { usize::MAX } else { limit }).await,
@@ -245,24 +253,23 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Set { id, changes } => change::set(session, &id, &changes).await,
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
-        Verb::Retry { id, changes, wait } => change::retry(session, &id, &changes, wait).await,
-        Verb::Delete { ids, inputs } => deletion::jobs(session, &ids, inputs).await,
+        Verb::Retry { id, after, changes, wait } => change::retry(session, &id, &after, &changes, wait).await,
+        Verb::Delete { ids, inputs } => sweep::delete(session, ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
 }
 
 pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let format = session.global.output;
-    session.client.set_timeout(request.timeout.filter(|_| request.wait));
+    session.client.set_timeout(request.timeout.filter(|_| request.should_wait()));
+    if !request.each.is_empty() {
+        return sweep::submit(session, &request).await;
+    }
     let body = request.upload(session).await?;
     let job = session.client.json(Request::post("/v1/jobs", &body)).await;
-    // With `-o json`, the hub's suggestions are passed on unchanged.
-    let job: Body<Job> = job.map_err(|failure| match request.spec.is_none() && !format.is_json() {
-        true => failure.with_fixes_from(|problem| request.fixes(problem)),
-        false => failure,
-    })?;
+    let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure, format))?;
     let id = &job.id;
-    if !request.wait {
+    if !request.should_wait() {
         job_output::print(session, &job);
         output::hint(format, &format!("follow its progress with `forge watch {id}`"));
         return Ok(0);
@@ -270,6 +277,9 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     output::hint(format, &format!("submitted {id}"));
     let job = watch::until_finished(session, id).await?;
     let code = exit_of_state(job.state);
+    if code == Some(0) && request.save.is_some() {
+        return result(session, id, request.save).await;
+    }
     if code == Some(0) && format.is_table() {
         job_output::print_without_result(session, &job);
         output::out("\n");
@@ -292,11 +302,13 @@ async fn list(session: &Session, filters: &Filters, limit: usize) -> CommandResu
 /// Waits for the named jobs and for those that match the filters.
 async fn wait(session: &Session, names: &[String], filters: &Filters) -> CommandResult {
     let has_filters = *filters != Filters::default();
-    if let ([name], false) = (names, has_filters) {
-        return watch::wait(session, &ids::JOB.find(&session.client, name).await?).await;
+    match (names, has_filters) {
+        ([id], false) if ids::is_sweep(id) => return sweep::wait(session, id, None).await,
+        ([name], false) => return watch::wait(session, &ids::JOB.find(&session.client, name).await?).await,
+        _ => {}
     }
     let mut jobs = Vec::new();
-    for name in names {
+    for name in &sweep::expand(&session.client, names).await? {
         jobs.push(get(session, name).await?);
     }
     if has_filters {
@@ -327,6 +339,9 @@ pub async fn print(session: &Session, request: Request) -> CommandResult {
 }
 
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
+    if ids::is_sweep(id) {
+        return sweep::wait(session, id, None).await;
+    }
     let id = ids::JOB.find(&session.client, id).await?;
     watch::watch(session, &id).await
 }

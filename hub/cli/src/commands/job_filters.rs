@@ -15,6 +15,9 @@ pub struct Filters {
     /// Filter by label; if repeated, all labels must match
     #[arg(long = "label", value_name = "K=V")]
     labels: Vec<String>,
+    /// Only the jobs of this sweep, including those that were retried
+    #[arg(long, value_name = "ID")]
+    sweep: Option<String>,
     /// Filter by job kind
     #[arg(long)]
     kind: Option<String>,
@@ -35,7 +38,8 @@ pub struct Filters {
 impl Filters {
     /// Appends the filters to the query of `base`.
     pub fn apply(&self, base: &str) -> Result<String, Failure> {
-        let labels = submit::labels(&self.labels)?;
+        let mut labels = submit::labels(&self.labels)?;
+        labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [
             ("name_prefix", self.name.clone()),

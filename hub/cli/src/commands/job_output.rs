@@ -46,6 +46,7 @@ const DETAILS: &[Column<View>] = &[
     field!("kind", job.kind),
     column("parameters", parameters),
     column("inputs", inputs),
+    column("after", dependencies),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
     column("result", |view| join(view.result(), "", summary)),
@@ -170,6 +171,15 @@ fn inputs(view: &View) -> String {
     let lines =
         view.job.inputs.iter().map(|file| format!("{}: {} ({})", file.field, file.display_name(), size(file.bytes)));
     crate::results::file_list(lines)
+}
+
+/// Formats the dependencies as values of `--after`.
+fn dependencies(view: &View) -> String {
+    let dependencies = view.job.after.iter().map(|dependency| match &dependency.folder {
+        Some(folder) if *folder != dependency.job => format!("{}={folder}", dependency.job),
+        _ => dependency.job.clone(),
+    });
+    wrapped(&dependencies.collect::<Vec<_>>())
 }
 
 /// Joins `words` into lines of at most [`WIDTH`] characters.

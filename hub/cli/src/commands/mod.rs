@@ -1,5 +1,6 @@
 //! Command implementations, one module per command group.
 
+mod after;
 pub mod agents;
 pub mod backup;
 pub mod blob;
@@ -26,6 +27,7 @@ pub mod provider;
 mod prune;
 mod serve;
 mod submit;
+mod sweep;
 mod trace;
 
 use crate::args::{Cli, Command, Global};

@@ -35,5 +35,8 @@ fn estimated_duration(plan: &Plan) -> String {
 }
 
 pub async fn run(session: &Session, request: Submit) -> CommandResult {
+    if !request.each.is_empty() {
+        return super::sweep::plan(session, &request).await;
+    }
     session.print(Request::post("/v1/plans", &request.upload(session).await?), COLUMNS).await
 }

@@ -1,8 +1,10 @@
 //! Builds a job submission from the arguments of `forge submit`.
 
+use super::after::After;
 use super::{Session, input_files};
 use crate::body::to_json;
 use crate::fail::Failure;
+use crate::output::Format;
 use crate::{corrections, spec_arguments};
 use anyhow::Context as _;
 use bytesize::ByteSize;
@@ -24,17 +26,29 @@ use std::time::Duration;
   forge job submit climate_pca 'members=@sst/*.nc'  uploads all matching files
   forge job submit null shards=1000 --priority 9 --label team=ocean
   forge job submit --spec job.json
+  forge job submit blas A=j12:C.npy B=@b.npy        reads an output file of job j12
+
+A sweep submits one job for each combination of values, and prints the results as one table:
+  forge job submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5 --wait
+  forge job submit monte_carlo model=european samples=1e7 --each params.csv --wait -o csv
+  forge job submit ffmpeg --each 'input=@videos/*.mov' --save out/
 
 For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {
     /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
     pub kind: Option<String>,
-    /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN
+    /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN; JOB:FILE is an output of an earlier job
     #[arg(value_name = "KEY=VALUE")]
     pub pairs: Vec<String>,
     /// Read the spec, or the whole request, from a JSON file (`-` for stdin)
     #[arg(long, value_name = "FILE")]
     pub spec: Option<PathBuf>,
+    /// Submit a sweep, with one job per value: KEY=A,B,C, KEY=1..10, KEY=0..1..0.25, 'KEY=@PATTERN', or a CSV file with a
+    /// column per field; several form a grid of up to 1,000 jobs
+    #[arg(long, value_name = "KEY=VALUES|FILE")]
+    pub each: Vec<String>,
+    #[command(flatten)]
+    pub after: After,
     /// Job name
     #[arg(long)]
     pub name: Option<String>,
@@ -89,6 +103,9 @@ pub struct Submit {
     /// Wait for the job to finish
     #[arg(long)]
     pub wait: bool,
+    /// Wait, and save the result and the output files to this directory
+    #[arg(long, value_name = "DIR")]
+    pub save: Option<PathBuf>,
     /// With --wait, give up after this duration; the job keeps running
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
@@ -97,16 +114,49 @@ pub struct Submit {
 impl Submit {
     /// Uploads every `@FILE` value, and returns the request body with digests in their place.
     pub async fn upload(&self, session: &Session) -> Result<Value, Failure> {
-        let mut body = self.body()?;
-        // A spec file may be untrusted, so it must not be able to upload local files.
-        if let (None, Some(kind)) = (&self.spec, &self.kind) {
-            input_files::upload(session, kind, &mut body["spec"]).await?;
+        Ok(self.upload_each(session, &[Vec::new()]).await?.remove(0))
+    }
+
+    /// Like [`Submit::upload`], but returns one body for each of `variations`, which are further `KEY=VALUE` arguments.
+    pub async fn upload_each(&self, session: &Session, variations: &[Vec<String>]) -> Result<Vec<Value>, Failure> {
+        let mut shared = self.body()?;
+        if let Some(after) = self.after.resolve(&session.client).await? {
+            shared["after"] = to_json(&after);
         }
-        Ok(body)
+        let kind = shared["kind"].as_str().unwrap_or_default();
+        // A spec file may be untrusted, so it must not be able to upload local files.
+        let typed = |pairs: &Vec<String>| match self.spec {
+            Some(_) => spec_arguments::given(kind, pairs).map(Value::Object),
+            None => spec_arguments::spec(kind, &[&self.pairs[..], &pairs[..]].concat()).map(Value::Object),
+        };
+        let mut specs: Vec<Value> = variations.iter().map(typed).collect::<Result<_, _>>()?;
+        input_files::upload(session, kind, &mut specs).await?;
+        let complete = |spec: Value| {
+            let mut body = shared.clone();
+            if self.spec.is_none() {
+                body["spec"] = spec;
+            } else if spec != json!({}) {
+                forge_api::change::merge(&mut body["spec"], &spec);
+            }
+            body
+        };
+        Ok(specs.into_iter().map(complete).collect())
+    }
+
+    pub fn should_wait(&self) -> bool {
+        self.wait || self.save.is_some()
+    }
+
+    /// Rewrites the hub's suggestions for a rejected submission, except with `-o json` or a spec file.
+    pub fn with_fixes(&self, failure: Failure, format: Format) -> Failure {
+        match self.spec.is_none() && !format.is_json() {
+            true => failure.with_fixes_from(|problem| self.fixes(problem)),
+            false => failure,
+        }
     }
 
     /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
-    pub fn fixes(&self, problem: &Problem) -> Vec<String> {
+    fn fixes(&self, problem: &Problem) -> Vec<String> {
         if problem.code == Code::Unschedulable {
             // The hub's second suggestion names a JSON field.
             let wait = "pass `--allow-wait` to wait for a matching agent".into();
@@ -115,8 +165,14 @@ impl Submit {
         let kind = self.kind.as_deref().and_then(spec_arguments::describe);
         let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));
         let Some(kind) = kind.filter(|_| is_about_spec) else { return Vec::new() };
-        let fixes = match corrections::corrected(&kind, &self.pairs, &problem.errors) {
-            Some(pairs) => vec![format!("for example: forge submit {} {}", kind.name, pairs.join(" "))],
+        let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
+        let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
+            Some(mut words) => {
+                let tables = tables.iter().map(|table| crate::output::shell_word(table).into_owned());
+                let each: Vec<String> = words.drain(..axes.len()).chain(tables).collect();
+                words.extend(each.iter().map(|axis| format!("--each {axis}")));
+                vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
+            }
             // The hub writes a missing field as JSON.
             None if problem.errors.iter().any(|error| error.code == "missing-field") => Vec::new(),
             None => problem.fix.clone(),

@@ -1,0 +1,69 @@
+//! `--after`, which `forge submit`, `forge run` and `forge job retry` share.
+
+use super::sweep;
+use crate::client::Client;
+use crate::fail::Failure;
+use crate::ids;
+use clap::Args;
+use forge_api::dependency::DependencyRequest;
+
+#[derive(Args, Default)]
+pub struct After {
+    /// Start once this job or sweep has succeeded (repeatable); a command finds its output files in FOLDER, which
+    /// defaults to its ID and may be `.`, or empty for no files
+    #[arg(long = "after", value_name = "JOB[=FOLDER]")]
+    after: Vec<String>,
+}
+
+impl After {
+    /// Looks up the jobs, and returns the `after` field of a submission, or `None` if there are none.
+    ///
+    /// A sweep stands for all of its jobs, each with a subfolder that is named after it.
+    pub async fn resolve(&self, client: &Client) -> Result<Option<Vec<DependencyRequest>>, Failure> {
+        let mut dependencies = Vec::new();
+        for text in &self.after {
+            let (name, folder) = split(text);
+            if !ids::is_sweep(name) {
+                let job = ids::JOB.find(client, name).await?;
+                dependencies.push(DependencyRequest { job, folder: folder.map(String::from) });
+                continue;
+            }
+            let sweep = sweep::get(client, name).await?.into_inner();
+            if let Some(shortfall) = sweep::shortfall(&sweep) {
+                let fix = "submit the rest, or name each job with its own `--after`";
+                return Err(Failure::usage(format!("sweep {name} is incomplete: {shortfall}")).with_fix(fix));
+            }
+            dependencies.extend(sweep.rows.into_iter().map(|row| {
+                let folder = folder.map(|folder| subfolder(folder, &row.job));
+                DependencyRequest { job: row.job, folder }
+            }));
+        }
+        Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))
+    }
+}
+
+/// Splits `JOB=FOLDER`, and drops what a shell's completion adds around the folder.
+fn split(text: &str) -> (&str, Option<&str>) {
+    let Some((name, folder)) = text.split_once('=') else { return (text, None) };
+    let plain = folder.trim_end_matches('/').trim_start_matches("./");
+    (name, Some(if plain.is_empty() { folder } else { plain }))
+}
+
+fn subfolder(folder: &str, job: &str) -> String {
+    match folder {
+        "" => String::new(),
+        "." => job.into(),
+        _ => format!("{folder}/{job}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folder_is_optional_and_may_be_empty() {
+        let folders = ["j1", "j1=", "j1=./", "j1=./fits/", "j1=/"].map(|text| split(text).1);
+        assert_eq!(folders, [None, Some(""), Some("."), Some("fits"), Some("/")]);
+    }
+}
