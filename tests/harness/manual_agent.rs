@@ -3,7 +3,7 @@
 use crate::until::within;
 use forge_agent::host::Bare;
 use forge_agent::{AgentConfig, Fleet, Identity, Registry, Stored};
-use forge_event::{AgentId, Digest, LeaseId, signing};
+use forge_event::{AgentId, Capabilities, CommandConsent, Digest, LeaseId, signing};
 use forge_protocol::{
     ALPN_AGENT, AgentToHub, Assembler, Assign, Hello, HubToAgent, PROTOCOL_VERSION, Signature, frame,
 };
@@ -36,6 +36,15 @@ impl ManualAgent {
     /// # Panics
     /// If the hub rejects the session.
     pub async fn connect(dir: &Path, slots: u32) -> ManualAgent {
+        ManualAgent::connect_with(dir, slots, CommandConsent::default()).await
+    }
+
+    /// Like [`ManualAgent::connect`], with one slot that takes the commands of `project`.
+    pub async fn connect_for_commands(dir: &Path, project: &str) -> ManualAgent {
+        ManualAgent::connect_with(dir, 1, CommandConsent { projects: vec![project.into()], ..Default::default() }).await
+    }
+
+    async fn connect_with(dir: &Path, slots: u32, commands: CommandConsent) -> ManualAgent {
         let stored = Stored::load(dir).expect("an enrolled agent's data directory");
         let key = Identity::load(&dir.join("agent.key")).expect("the agent's key");
         let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
@@ -47,7 +56,7 @@ impl ManualAgent {
             protocol: PROTOCOL_VERSION,
             agent: stored.agent,
             slots,
-            capabilities: forge_agent::capabilities::detect(&AgentConfig::new(dir)),
+            capabilities: Capabilities { commands, ..forge_agent::capabilities::detect(&AgentConfig::new(dir)) },
             position: stored.position,
             chain: stored.chain,
             held: Vec::new(),

@@ -14,6 +14,7 @@ use crate::work::Work;
 use forge_event::{AgentId, LeaseId};
 use forge_network::Identity;
 use forge_protocol::limits::attempt_streams_max;
+use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress, Welcome};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -174,6 +175,10 @@ impl Host for LocalHost {
 
     fn progress_permille(&self, lease: LeaseId) -> u16 {
         self.work.progress_permille(lease)
+    }
+
+    fn read_log(&self, request: LogRequest) -> LogPart {
+        self.work.read_log(request)
     }
 
     fn draining(&mut self) {

@@ -3,7 +3,7 @@
 use crate::attempt::Attempt;
 use crate::blobs::ShardBlobs;
 use crate::executors::{BUILT_IN, Kernel};
-use crate::session::ShardEvent;
+use crate::report::Report;
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
@@ -79,7 +79,7 @@ pub(crate) struct ShardHost {
 #[derive(Clone, Debug)]
 pub(crate) struct Checkpoints {
     lease: LeaseId,
-    reports: mpsc::Sender<ShardEvent>,
+    reports: mpsc::Sender<Report>,
     interval: Duration,
     next: Instant,
     /// Cells completed as of the last checkpoint.
@@ -87,7 +87,7 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub(crate) fn new(lease: LeaseId, reports: mpsc::Sender<ShardEvent>, interval: Duration) -> Checkpoints {
+    pub(crate) fn new(lease: LeaseId, reports: mpsc::Sender<Report>, interval: Duration) -> Checkpoints {
         Checkpoints { lease, reports, interval, next: Instant::now() + interval, cells: 0 }
     }
 }
@@ -98,6 +98,10 @@ impl ShardHost {
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
         let attempt = Some(Arc::new(Attempt::new(checkpoints.lease, blobs)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
+    }
+
+    pub(crate) fn attempt(&self) -> Option<&Attempt> {
+        self.attempt.as_deref()
     }
 
     pub(crate) fn cancel(&self) {
@@ -124,11 +128,11 @@ impl Host for ShardHost {
     }
 
     fn blobs(&self) -> &dyn Blobs {
-        self.attempt.as_deref().and_then(Attempt::blobs).map_or(&NoBlobs, |blobs| blobs)
+        self.attempt().and_then(Attempt::blobs).map_or(&NoBlobs, |blobs| blobs)
     }
 
     fn extension(&self) -> Option<&dyn Any> {
-        self.attempt.as_deref().map(|attempt| attempt as &dyn Any)
+        self.attempt().map(|attempt| attempt as &dyn Any)
     }
 
     fn resources(&self) -> Resources {
@@ -147,7 +151,7 @@ impl Host for ShardHost {
         checkpoints.cells = cells_done;
         checkpoints.next = Instant::now() + checkpoints.interval;
         // If the channel is full, skip this checkpoint.
-        let report = ShardEvent::Checkpoint { lease: checkpoints.lease, cells: cells_done, result };
+        let report = Report::Checkpoint { lease: checkpoints.lease, cells: cells_done, result };
         let _ = checkpoints.reports.try_send(report);
     }
 }

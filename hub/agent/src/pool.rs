@@ -1,9 +1,9 @@
 //! Compute threads, shared by all agents in a process.
 
 use crate::executor::{Executor, ShardHost};
-use crate::session::ShardEvent;
-use crate::work::outcome;
-use forge_event::{LeaseId, ShardReportedFailed};
+use crate::packs::{self, Finished, Member};
+use crate::report::Report;
+use forge_event::{JobId, LeaseId, ShardReportedFailed};
 use forge_kernels::host::Stop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ pub(crate) struct Task {
     pub payload: Vec<u8>,
     pub host: ShardHost,
     /// Has capacity for the maximum number of leases that an agent can hold.
-    pub reports: mpsc::Sender<ShardEvent>,
+    pub reports: mpsc::Sender<Report>,
 }
 
-/// A thread pool with a single queue. An agent never submits more tasks than it has slots.
+/// A thread pool with a single queue. An agent never runs more shards than it has slots, and uploads take further threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     threads: Arc<Threads>,
@@ -61,13 +61,36 @@ impl Default for Pool {
 impl Pool {
     pub(crate) fn submit(&self, task: Task) {
         let disk_full_count = self.disk_full_count.clone();
-        let runtime = self.threads.0.as_ref().expect("the runtime is only taken on drop");
-        runtime.spawn_blocking(move || {
+        self.spawn(move || {
+            let started = tokio::time::Instant::now();
             let result = run(&task);
             delay_if_disk_full(&task, &result, &disk_full_count);
+            let report = result.and_then(|result| finish(&task, result, started));
             // The agent may have been dropped.
-            let _ = task.reports.blocking_send(ShardEvent::Ended(task.lease, outcome(result)));
+            let _ = task.reports.blocking_send(report.unwrap_or_else(|stop| Report::Ended(task.lease, Err(stop))));
         });
+    }
+
+    /// Uploads a pack of one job's tasks.
+    pub(crate) fn upload(&self, job: JobId, members: Vec<Member>, reports: mpsc::Sender<Report>) {
+        self.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
+    }
+
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
+        self.threads.0.as_ref().expect("the runtime is only taken on drop").spawn_blocking(work);
+    }
+}
+
+/// Deals with the logs and files that the executor has left, if any, and returns the shard's last report.
+fn finish(task: &Task, result: Vec<u8>, started: tokio::time::Instant) -> Result<Report, Stop> {
+    let finished = task.host.attempt().map_or(Ok(None), |attempt| Finished::of(attempt, &result, started))?;
+    match finished {
+        None => Ok(Report::Ended(task.lease, Ok(result))),
+        Some(finished) if finished.is_small() => Ok(Report::Packed(Box::new(finished.into_member()?))),
+        Some(finished) => {
+            let _ = task.reports.blocking_send(Report::Uploading(task.lease));
+            Ok(Report::Ended(task.lease, Ok(finished.upload_alone()?)))
+        }
     }
 }
 

@@ -39,7 +39,9 @@ impl RunningFile {
             return;
         }
         if self.file.is_none() {
-            self.file = File::create(&self.path).ok();
+            // Truncating makes ext4 flush the file when it is closed, so only the first call does.
+            self.file =
+                File::options().write(true).create(true).truncate(self.records.is_empty()).open(&self.path).ok();
         }
         let at = self.records.iter().position(Option::is_none).unwrap_or_else(|| {
             self.records.push(None);

@@ -1,13 +1,16 @@
 //! Drives one connection to a hub, passing messages between the streams, the state machine and the host.
 
+mod host;
+
 pub use crate::end::End;
+pub use host::{Host, ShardEvent};
 
 use crate::streams::{self, MessageReader, StreamResult};
 use forge_event::limits::{GRACE_MS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
-use forge_protocol::message::{Assign, Checkpoint, HubAddress, Welcome};
+use forge_protocol::message::Checkpoint;
 use forge_protocol::{
     AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, HubToAgent, Now, frame,
 };
@@ -39,51 +42,6 @@ pub enum Order {
     /// Finish and deliver all shards, then disconnect.
     Drain,
     Stop,
-}
-
-/// An event from a running shard.
-#[derive(Debug)]
-pub enum ShardEvent {
-    /// The partial result of the first `cells` cells.
-    Checkpoint {
-        lease: LeaseId,
-        cells: u64,
-        result: Vec<u8>,
-    },
-    Ended(LeaseId, AttemptOutcome),
-}
-
-/// Runs a session's shards and persists the agent's state. Simulations provide their own implementation.
-pub trait Host: Send {
-    /// Accepts an assignment. Returns the outcome if the shard finished immediately.
-    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome>;
-
-    /// Stops a shard, or drops it if it has not started.
-    fn cancel(&mut self, lease: LeaseId);
-
-    /// Waits for the next event from any shard. Cancel safe.
-    fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
-
-    /// The share of cores in use.
-    fn load_permille(&self) -> u16;
-
-    /// Returns how far a shard has got, or 0 if it has not started.
-    fn progress_permille(&self, lease: LeaseId) -> u16;
-
-    /// Called when the agent starts to shut down.
-    fn draining(&mut self) {}
-
-    /// Persists the epoch and incarnation of a session that has started.
-    fn save_session(&mut self, _: &Welcome) {}
-
-    /// Called when a session starts, with the current hub addresses.
-    fn connected(&mut self, hubs: &[HubAddress]);
-
-    /// Called when the hub addresses change.
-    fn hubs_changed(&mut self, hubs: &[HubAddress]);
-
-    /// Persists the position and hash of the agent's chain, if they have changed.
-    fn save_chain(&mut self, chain: (u64, [u8; 32]));
 }
 
 /// The agent state that outlives individual connections.
@@ -258,10 +216,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 event = self.agent.host.next() => self.handle_shard(event).await,
                 stream = self.connection.accept_stream() => match stream {
                     Ok((send, recv)) => {
-                        self.tasks.push(streams::read_assign(send, recv).boxed());
+                        self.tasks.push(streams::read_first(send, recv).boxed());
                         // One packet can carry several assignments.
                         while let Some(Ok((send, recv))) = self.connection.accept_stream().now_or_never() {
-                            self.tasks.push(streams::read_assign(send, recv).boxed());
+                            self.tasks.push(streams::read_first(send, recv).boxed());
                         }
                         Ok(())
                     }
@@ -407,6 +365,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                     }
                     AssignAction::SendOutcome => self.send_outcome(lease, send),
                 }
+            }
+            StreamResult::ReadLog { send, request } => {
+                let part = frame::encode(&AgentToHub::Log(self.agent.host.read_log(request)));
+                self.write(request.lease, send, part, true);
             }
             StreamResult::Written { lease, send } => {
                 // The shard may have finished while `AlreadyRunning` was being sent.

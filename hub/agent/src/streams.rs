@@ -3,6 +3,7 @@
 use crate::end::End;
 use forge_event::LeaseId;
 use forge_network::{Connection, StreamReceiver, StreamSender};
+use forge_protocol::log::LogRequest;
 use forge_protocol::message::Assign;
 use forge_protocol::{Assembler, FrameError, HubToAgent};
 
@@ -12,6 +13,10 @@ pub(crate) enum StreamResult<C: Connection> {
         send: C::Sender,
         reader: MessageReader<C::Receiver>,
         assign: Assign,
+    },
+    ReadLog {
+        send: C::Sender,
+        request: LogRequest,
     },
     Reply {
         lease: LeaseId,
@@ -29,12 +34,13 @@ pub(crate) enum StreamResult<C: Connection> {
     Protocol(String),
 }
 
-/// Reads the first message of an attempt stream.
-pub(crate) async fn read_assign<C: Connection>(send: C::Sender, recv: C::Receiver) -> StreamResult<C> {
+/// Reads the first message of a stream that the hub has opened.
+pub(crate) async fn read_first<C: Connection>(send: C::Sender, recv: C::Receiver) -> StreamResult<C> {
     let mut reader = MessageReader::new(recv);
     match reader.next().await {
         Ok(Some(HubToAgent::Assign(assign))) => StreamResult::Assign { send, reader, assign },
-        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign, got {other:?}")),
+        Ok(Some(HubToAgent::ReadLog(request))) => StreamResult::ReadLog { send, request },
+        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign or ReadLog, got {other:?}")),
         Ok(None) => StreamResult::Ended { lease: None },
         Err(error) => StreamResult::Protocol(error.to_string()),
     }
@@ -54,7 +60,7 @@ pub(crate) async fn read_reply<C: Connection>(
 
 /// Writes `bytes[from..]`, then finishes the stream if `finish` is set.
 ///
-/// No timeout is needed: the hub cancels the attempt at its deadline, which closes the stream.
+/// No timeout is needed: the hub has a deadline for each stream, at which it closes it.
 pub(crate) async fn write<C: Connection>(
     lease: LeaseId,
     mut send: C::Sender,

@@ -4,17 +4,21 @@ use crate::activity::{FailureLog, ShardCounts};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::config::AgentConfig;
 use crate::executor::{Checkpoints, Registry, ShardHost};
+use crate::packs::Packs;
 use crate::pool::{Pool, Task};
+use crate::report::Report;
 use crate::running_file::RunningFile;
 use crate::session::ShardEvent;
-use forge_event::{LeaseId, Resources};
+use forge_event::{LeaseId, Resources, ShardReportedFailed};
 use forge_kernels::host::Stop;
-use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, PRESENTED_MAX};
+use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, HAND_BACK_AFTER_MS, PRESENTED_MAX};
+use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, RunQueue};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
@@ -23,13 +27,19 @@ pub(crate) struct Work {
     /// The kinds that the agent's owner accepts; empty means all.
     kinds: Vec<String>,
     queue: RunQueue,
+    /// When to hand back the waiting shards that allow it, in the order of the queue.
+    hand_back_times: VecDeque<(Instant, LeaseId)>,
+    /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
     running: BTreeMap<LeaseId, ShardHost>,
+    packs: Packs,
+    /// Results of `running` shards that have yet to be passed on.
+    ended: VecDeque<(LeaseId, Result<Vec<u8>, Stop>)>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
     pub running_file: RunningFile,
     /// Cloned for each compute task.
-    report_sender: mpsc::Sender<ShardEvent>,
-    reports: mpsc::Receiver<ShardEvent>,
+    report_sender: mpsc::Sender<Report>,
+    reports: mpsc::Receiver<Report>,
     blobs: Arc<Blobs>,
     checkpoint_interval: Duration,
     /// Shared with the agent's handle.
@@ -51,7 +61,10 @@ impl Work {
             pool,
             kinds: config.kinds.clone(),
             queue: RunQueue::new(capacity),
+            hand_back_times: VecDeque::new(),
             running: BTreeMap::new(),
+            packs: Packs::default(),
+            ended: VecDeque::new(),
             successors: BTreeMap::new(),
             running_file,
             report_sender,
@@ -94,9 +107,12 @@ impl Work {
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
         }
+        let hand_back = assign.may_hand_back.then_some(assign.lease);
         if let Err(error) = self.queue.push(assign) {
             return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
         }
+        let time = |lease| (Instant::now() + Duration::from_millis(HAND_BACK_AFTER_MS), lease);
+        self.hand_back_times.extend(hand_back.map(time));
         self.start_waiting();
         None
     }
@@ -104,6 +120,7 @@ impl Work {
     /// Stops a shard, or drops it if it has not started.
     pub(crate) fn cancel(&mut self, lease: LeaseId) {
         self.queue.withdraw(lease);
+        self.hand_back_times.retain(|(_, waiting)| *waiting != lease);
         self.successors.remove(&lease);
         if let Some(host) = self.running.get(&lease) {
             host.cancel();
@@ -114,24 +131,82 @@ impl Work {
     /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {
-            let report = self.reports.recv().await.expect("`self` holds a sender");
-            if matches!(report, ShardEvent::Checkpoint { lease, .. } if self.successors.contains_key(&lease)) {
-                continue;
+            while let Some((lease, result)) = self.ended.pop_front() {
+                if let Some(outcome) = self.end(lease, result) {
+                    return ShardEvent::Ended(lease, outcome);
+                }
             }
-            let ShardEvent::Ended(lease, ref outcome) = report else { return report };
-            let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
-            self.queue.finish(lease);
-            self.start_waiting();
-            self.running_file.remove(lease);
-            if !is_cancelled {
-                self.record(lease, outcome);
-                return report;
+            let now = Instant::now();
+            if let Some((_, lease)) = self.hand_back_times.pop_front_if(|(at, _)| *at <= now) {
+                return ShardEvent::Ended(lease, self.hand_back(lease));
             }
-            self.count(|counts| counts.cancelled += 1);
-            if let Some(outcome) = self.successors.remove(&lease).and_then(|assign| self.start(assign)) {
-                return ShardEvent::Ended(lease, outcome);
+            while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
+                self.pool.upload(job, members, self.report_sender.clone());
+            }
+            let due = self.hand_back_times.front().map(|(at, _)| *at).into_iter().chain(self.packs.next_due()).min();
+            let report = match due {
+                Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
+                None => self.reports.recv().await,
+            };
+            if let Some(event) = report.and_then(|report| self.handle(report)) {
+                return event;
             }
         }
+    }
+
+    fn handle(&mut self, report: Report) -> Option<ShardEvent> {
+        match report {
+            Report::Checkpoint { lease, .. } if self.successors.contains_key(&lease) => {}
+            Report::Checkpoint { lease, cells, result } => {
+                return Some(ShardEvent::Checkpoint { lease, cells, result });
+            }
+            Report::Uploading(lease) => self.release(lease),
+            Report::Packed(member) => {
+                self.release(member.lease);
+                self.packs.add(*member);
+            }
+            Report::Uploaded(job, results) => {
+                self.packs.uploaded(job);
+                self.ended.extend(results);
+            }
+            Report::Ended(lease, result) => self.ended.push_back((lease, result)),
+        }
+        None
+    }
+
+    /// Frees the resources of a shard, unless that has been done already.
+    fn release(&mut self, lease: LeaseId) {
+        self.queue.finish(lease);
+        self.start_waiting();
+        self.running_file.remove(lease);
+    }
+
+    /// Forgets a shard that has ended, and returns the outcome to report for its lease, if any.
+    fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) -> Option<AttemptOutcome> {
+        let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
+        self.release(lease);
+        if is_cancelled {
+            self.count(|counts| counts.cancelled += 1);
+            return self.successors.remove(&lease).and_then(|assign| self.start(assign));
+        }
+        Some(outcome(result)).inspect(|outcome| self.record(lease, outcome))
+    }
+
+    /// Gives up a shard that has not started, so that an agent with a free core can run it.
+    fn hand_back(&mut self, lease: LeaseId) -> AttemptOutcome {
+        tracing::debug!(%lease, "handing back a shard that has not started");
+        self.queue.withdraw(lease);
+        self.start_waiting();
+        let detail = format!("the agent had no free core within {} s", HAND_BACK_AFTER_MS / 1000);
+        outcome(Err(Stop::failed(ShardReportedFailed::NOT_STARTED_IN_TIME, detail)))
+    }
+
+    /// Returns what a task has printed so far.
+    pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
+        // A cancelled run may belong to a job that had the same ID before the cluster was recovered.
+        let logs = self.running.get(&lease).filter(|host| !host.is_cancelled()).and_then(|host| host.attempt()?.logs());
+        // A log that cannot be read fails its attempt when that ends.
+        logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
     }
 
     /// The share of cores in use.
@@ -147,6 +222,7 @@ impl Work {
     /// Starts queued shards for as long as the next one fits.
     fn start_waiting(&mut self) {
         while let Some(assign) = self.queue.start_next() {
+            self.hand_back_times.pop_front_if(|(_, lease)| *lease == assign.lease);
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
@@ -174,7 +250,7 @@ impl Drop for Work {
 }
 
 /// Converts an executor's result into the outcome reported to the hub.
-pub(crate) fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
+fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
     let failed = |code: &str, mut detail: String| {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         AttemptOutcome::Failed { code: code.chars().filter(char::is_ascii).take(CODE_BYTES_MAX).collect(), detail }

@@ -21,6 +21,9 @@ pub const CODE_BYTES_MAX: usize = 64;
 /// How often an agent that holds leases reports them. The hub renews only leases that are reported.
 pub const PROGRESS_INTERVAL_MS: u64 = 2_000;
 
+/// An agent hands back a shard that allows it if the shard has waited this long without starting.
+pub const HAND_BACK_AFTER_MS: u64 = 2_000;
+
 /// The agent signs once this many acknowledged results are unsigned.
 pub const SIGN_RESULTS: u64 = 256;
 /// The agent signs at most this long after the oldest unsigned result was acknowledged.

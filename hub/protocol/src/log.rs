@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of one [`LogPart`].
 pub const LOG_PART_BYTES_MAX: u64 = 256 << 10;
+/// How long the hub waits for one.
+pub const LOG_TIMEOUT_MS: u64 = 4_000;
 
 /// One of a task's two output streams.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -2,6 +2,7 @@
 //!
 //! postcard encodes each variant by its index, so the order of variants is part of the wire format.
 
+use crate::log::{LogPart, LogRequest};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -42,6 +43,8 @@ pub enum AgentToHub {
         /// Ed25519 signature of [`signing::key_message`] by the current key, in two halves.
         signature: [[u8; 32]; 2],
     },
+    /// Log stream: the response to [`HubToAgent::ReadLog`].
+    Log(LogPart),
 }
 
 /// A message from the hub to the agent.
@@ -71,6 +74,8 @@ pub enum HubToAgent {
     FailureRecorded,
     /// Attempt stream, last message: stop and discard the attempt.
     Cancel { reason: CancelReason },
+    /// Log stream, only message: asks what a running task has printed.
+    ReadLog(LogRequest),
 }
 
 /// A secret that is redacted in debug output.
@@ -172,6 +177,8 @@ pub struct Assign {
     /// What the shard may use. The agent starts it only once this much is free. More cores than the agent
     /// has means that it must run alone.
     pub resources: Resources,
+    /// Whether the agent hands the shard back if it cannot start it within [`crate::limits::HAND_BACK_AFTER_MS`].
+    pub may_hand_back: bool,
     /// Input for the executor of this kind and version.
     pub payload: Vec<u8>,
     /// Access to the attempt's blobs, if it has any.
@@ -187,6 +194,8 @@ pub struct BlobAccess {
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
+    /// Query string for `GET` and `HEAD` of any blob that the job holds. Only tasks have one, and their `read` is empty.
+    pub read_query: Option<String>,
     /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
     /// number and total size.
     pub write_query: String,

@@ -1,7 +1,7 @@
 //! The order in which an agent starts its shards.
 
 use alloc::collections::{BTreeMap, VecDeque};
-use forge_event::{LeaseId, Resources};
+use forge_event::{JobId, LeaseId, Resources};
 
 use crate::message::Assign;
 
@@ -62,6 +62,12 @@ impl RunQueue {
         self.waiting.retain(|assign| assign.lease != lease);
     }
 
+    /// Returns whether any shard of a job is waiting or running.
+    pub fn has_shard_of(&self, job: JobId) -> bool {
+        let running = self.running.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
+        running.is_some_and(|(lease, _)| lease.job == job) || self.waiting.iter().any(|assign| assign.lease.job == job)
+    }
+
     /// Returns the share of the cores that are in use.
     pub fn load_permille(&self) -> u16 {
         (1000 - self.free.cores * 1000 / self.capacity.cores.max(1)) as u16
@@ -72,7 +78,6 @@ impl RunQueue {
 mod tests {
     use super::*;
     use alloc::vec::Vec;
-    use forge_event::JobId;
 
     fn lease(shard: u32) -> LeaseId {
         LeaseId { job: JobId(1), shard, attempt: 1 }
@@ -85,6 +90,7 @@ mod tests {
             kind: "null".into(),
             adapter_version: 1,
             resources,
+            may_hand_back: false,
             payload: Vec::new(),
             blobs: None,
         }
@@ -117,6 +123,10 @@ mod tests {
         assert_eq!(started(&mut queue), [1]);
         queue.withdraw(lease(2));
         queue.finish(lease(1));
+        assert!(queue.has_shard_of(JobId(1)), "one is waiting");
         assert_eq!(started(&mut queue), [3]);
+        assert_eq!([0, 1, 2].map(|job| queue.has_shard_of(JobId(job))), [false, true, false]);
+        queue.finish(lease(3));
+        assert!(!queue.has_shard_of(JobId(1)));
     }
 }

@@ -1,6 +1,7 @@
 //! Compares one encoded frame per message with `golden/frames.txt`.
 
 use forge_event::*;
+use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::Secret;
 use forge_protocol::*;
 
@@ -57,6 +58,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
             }),
         ),
         ("replace_key", AgentToHub::ReplaceKey { agent: AgentId(37), signature: [[1; 32], [2; 32]] }),
+        ("log", AgentToHub::Log(LogPart { offset: 300, bytes: b"xyz".to_vec(), written: 303 })),
     ]
 }
 
@@ -80,11 +82,13 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         lease: lease(),
         kind: "null".into(),
         adapter_version: 1,
+        may_hand_back: true,
         payload: vec![1, 2],
         blobs: Some(BlobAccess {
             bases: vec!["https://10.0.0.1:7400".into()],
             ca: Some("-----BEGIN CERTIFICATE-----".into()),
             read: vec![BlobGrant { digest: Digest([3; 32]), bytes: 7, query: "op=get&sig=00".into() }],
+            read_query: Some("op=task&sig=02".into()),
             write_query: "op=keep&sig=01".into(),
         }),
     };
@@ -100,6 +104,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Rejected(ResultRejection::Duplicate) }),
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
+        ("read_log", HubToAgent::ReadLog(LogRequest { lease: lease(), stream: Stream::Stderr, offset: 200 })),
     ]
 }
 

@@ -232,6 +232,7 @@ impl Rig {
             match action {
                 Action::Open(lease) => {
                     let assign = Assign {
+                        may_hand_back: false,
                         lease,
                         kind: "null".into(),
                         adapter_version: 1,

@@ -7,7 +7,7 @@ use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::adapter::{Adapter, Blobs, Fault};
+use forge_projections::adapter::{Adapter, Blobs, Fault, NoBlobs};
 use forge_projections::jobs::Stage;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
@@ -23,6 +23,7 @@ struct Job {
     submitted: Arc<JobSubmitted>,
     stages: Vec<Stage>,
     adapter: &'static dyn Adapter,
+    has_tasks: bool,
 }
 
 /// A per-session cache of jobs.
@@ -49,11 +50,14 @@ impl JobCache {
         if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
             resources.cores = u32::MAX;
         }
+        let is_prefetched =
+            |world: &World| Some(world.scheduler.leases().find(agent, lease)?.reserved == Resources::NONE);
         Some(Assign {
             lease,
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
             resources,
+            may_hand_back: job.has_tasks && hub.read(is_prefetched) == Some(true),
             payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
             blobs: job
                 .uses_blobs()
@@ -66,6 +70,14 @@ impl JobCache {
     pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
         let (job, plan, shard) = self.job(hub, lease)?;
         job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
+    }
+
+    /// Runs the same checks on a task's result at once. Returns `None` if they have to read a blob or wait for the log.
+    pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
+        let (job, plan, shard) = self.job(hub, lease).filter(|(job, ..)| job.has_tasks)?;
+        let sizes = job.holds_blobs_of(hub, lease.job, &plan, result).then_some(Sizes(hub, job.submitted.project))?;
+        let bits = job.adapter.check_blobs(&job.submitted.spec, &plan, shard, result, &sizes).ok()?;
+        Some(Checks { bits })
     }
 
     /// Runs the adapter's fast checks on a result. Returns `None` in the same cases as [`JobCache::assign`].
@@ -98,6 +110,24 @@ impl JobCache {
     }
 }
 
+/// A project's blobs as the state knows them: they have sizes, but cannot be read.
+struct Sizes<'h>(&'h Hub, ProjectId);
+
+impl Blobs for Sizes<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        let bytes = self.0.read(|world| world.tenants.blobs().get(self.1, digest).map(|blob| blob.bytes));
+        bytes.map_or_else(|| NoBlobs.bytes(digest), Ok)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        NoBlobs.read(digest, first, buffer)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        NoBlobs.put(parts)
+    }
+}
+
 /// Set when a result references a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
 
@@ -110,7 +140,7 @@ fn blob_access(
     holder: Holder,
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
-    let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
+    let wanted = if job.has_tasks { Vec::new() } else { job.adapter.shard_blobs(&job.submitted.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
@@ -129,11 +159,14 @@ fn blob_access(
         let query = blobs.sign(&grant(Operation::Get, bytes), &digest);
         BlobGrant { digest, bytes, query }
     });
+    let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
+    let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
     Some(BlobAccess {
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
         ca,
         read: read.collect(),
-        write_query: blobs.sign(&grant(Operation::Keep, uploads.bytes), &Digest::default()),
+        read_query: job.has_tasks.then(|| write_query.clone()),
+        write_query,
     })
 }
 
@@ -166,8 +199,7 @@ impl BlobChecks {
         let hub = &dispatcher.hub;
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
-        let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
-        let kept = || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_held_by(project, digest, id)));
+        let kept = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded them through another node, so catch up first.
         if !kept() && hub.barrier().await.is_err() {
             return Err(Fault::new(UNREADABLE, "this node could not catch up with the log"));
@@ -187,13 +219,24 @@ impl Job {
         hub.read(|world| {
             let job = world.jobs.get(id)?;
             let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
-            Some(Job { submitted: job.submitted.clone(), stages: job.stages.clone(), adapter })
+            Some(Job {
+                submitted: job.submitted.clone(),
+                stages: job.stages.clone(),
+                adapter,
+                has_tasks: job.tasks.is_some(),
+            })
         })
     }
 
-    /// Returns `false` for jobs without inputs, whose payloads and results are entirely inline.
+    /// Returns `false` for jobs without inputs or tasks, whose payloads and results are entirely inline.
     fn uses_blobs(&self) -> bool {
-        !self.submitted.inputs.is_empty()
+        self.has_tasks || !self.submitted.inputs.is_empty()
+    }
+
+    /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.
+    fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> bool {
+        let (project, named) = (self.submitted.project, self.adapter.result_blobs(&self.submitted.spec, plan, result));
+        named.is_empty() || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_held_by(project, digest, id)))
     }
 
     fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {

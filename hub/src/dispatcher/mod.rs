@@ -11,6 +11,7 @@ mod enrol;
 mod join;
 mod lazy_timer;
 mod listener;
+mod logs;
 mod observe;
 mod resume;
 mod router;

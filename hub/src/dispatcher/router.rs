@@ -1,12 +1,15 @@
 //! Routes committed events to this node's agent sessions.
 
+use super::logs::{self, LogReader};
 use crate::handle::Hub;
 use forge_event::*;
 use forge_log::CommittedBatch;
 use forge_network::Connection;
 use forge_protocol::CancelReason;
+use forge_protocol::log::{LogPart, LogRequest};
 use futures::StreamExt;
 use futures::channel::mpsc;
+use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,6 +58,7 @@ struct Entry {
     events: mpsc::Sender<SessionEvent>,
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
+    read_log: LogReader,
     /// The values most recently recorded in the log.
     observed: Option<(u32, u16)>,
 }
@@ -120,8 +124,9 @@ impl Sessions {
     pub(super) fn register<C: Connection>(&self, agent: AgentId, joined: EventIndex, connection: C) -> Registration {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
+        let read_log = logs::reader(connection.clone());
         let (rtt, observed) = (Box::new(move || connection.rtt()), None);
-        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, observed };
+        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, read_log, observed };
         let mut table = self.lock();
         if table.entries.get(&agent).is_none_or(|known| known.joined < joined) {
             table.entries.insert(agent, entry);
@@ -136,6 +141,12 @@ impl Sessions {
         if let Some(entry) = self.lock().entries.get_mut(&agent) {
             entry.notify(event());
         }
+    }
+
+    /// Asks an agent for part of a task's log. Yields `None` unless it is connected to this node and answers in time.
+    pub fn read_log(&self, agent: AgentId, request: LogRequest) -> BoxFuture<'static, Option<LogPart>> {
+        let asked = self.lock().entries.get(&agent).map(|entry| (entry.read_log)(request));
+        Box::pin(async move { asked?.await })
     }
 
     fn notify_all(&self, event: impl Fn() -> SessionEvent) {
@@ -274,7 +285,9 @@ mod tests {
         let (sender, mut events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
         let (rtt, observed) = (Box::new(Duration::default), None);
-        let mut entry = Entry { joined: EventIndex(1), events: sender, shared: shared.clone(), rtt, observed };
+        let read_log: LogReader = Box::new(|_| Box::pin(async { None }));
+        let mut entry =
+            Entry { joined: EventIndex(1), events: sender, shared: shared.clone(), rtt, read_log, observed };
         let mut missed_after = |count: usize| {
             (0..count).for_each(|_| entry.notify(SessionEvent::HubsChanged));
             shared.has_missed.swap(false, Ordering::AcqRel)

@@ -84,7 +84,7 @@ pub(super) async fn read<C: Connection>(lease: LeaseId, mut recv: C::Receiver) -
 }
 
 /// Reads a stream to its end, failing if it exceeds `bytes_max`.
-async fn read_to_end(recv: &mut impl StreamReceiver, bytes_max: usize) -> io::Result<Vec<u8>> {
+pub(super) async fn read_to_end(recv: &mut impl StreamReceiver, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut all = Vec::new();
     while let Some(bytes) = recv.read().await? {
         if all.len() + bytes.len() > bytes_max {

@@ -84,8 +84,7 @@ pub fn start(parts: CoreParts) -> Core {
     };
     tasks.spawn(sequencer::run(driven));
     let hub = Hub::new(node, log, committed, clock, adapters, requests, forwarder);
-    let peers = Peers::new(hub.clone(), transport.clone(), resources.log_dir);
-    let blobs = BlobStore::new(hub.clone(), identity, transport, resources.blobs, resources.bucket);
+    let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
     let budget = Budget::new(resources.work_memory);
     let dispatcher = Dispatcher::new(
         hub.clone(),
@@ -95,6 +94,8 @@ pub fn start(parts: CoreParts) -> Core {
         metrics.clone(),
         resources.rest,
     );
+    let (peers, sessions) = (Peers::new(hub.clone(), transport, resources.log_dir), dispatcher.sessions().clone());
+    let peers = peers.with_agent_logs(move |agent, request| sessions.read_log(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));

@@ -146,7 +146,7 @@ impl ResultChains {
     }
 
     /// Returns all unsigned results of a job that were accepted as work.
-    pub(crate) fn awaiting_signature(&self, job: JobId) -> impl Iterator<Item = &UnsignedResult> {
+    pub fn awaiting_signature(&self, job: JobId) -> impl Iterator<Item = &UnsignedResult> {
         let results = self.deadlines().flat_map(|(_, agent)| &self[agent].unsigned);
         results.filter(move |result| result.lease.job == job && result.outcome == Outcome::Accepted)
     }

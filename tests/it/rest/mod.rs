@@ -29,6 +29,7 @@ mod retirement;
 mod store;
 mod streams;
 mod sweeps;
+mod task_logs;
 mod tasks;
 mod trust_level;
 mod work_memory;

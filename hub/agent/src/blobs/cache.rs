@@ -7,7 +7,7 @@ use crate::disk;
 use forge_event::Digest;
 use forge_event::digest::unhex;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
@@ -27,8 +27,40 @@ const PARTIAL: &str = "part";
 pub struct Cache {
     folder: PathBuf,
     bytes_max: u64,
+    index: Mutex<Index>,
+}
+
+/// The cached blobs. Every shard uses it, so no operation visits all of them.
+#[derive(Debug, Default)]
+struct Index {
     /// Each blob, and when it was last opened. An entry is in use while it has other owners.
-    entries: Mutex<BTreeMap<Digest, (SystemTime, Arc<Entry>)>>,
+    entries: BTreeMap<Digest, (SystemTime, Arc<Entry>)>,
+    by_age: BTreeSet<(SystemTime, Digest)>,
+    /// The sum of the entries' `charged_bytes`.
+    charged_bytes: u64,
+}
+
+impl Index {
+    /// Adds an entry, or replaces the one with its digest.
+    fn insert(&mut self, opened: SystemTime, entry: Arc<Entry>) {
+        self.remove(&entry.digest);
+        self.charged_bytes += entry.charged_bytes.load(Ordering::Relaxed);
+        self.by_age.insert((opened, entry.digest));
+        self.entries.insert(entry.digest, (opened, entry));
+    }
+
+    fn remove(&mut self, digest: &Digest) -> Option<Arc<Entry>> {
+        let (opened, entry) = self.entries.remove(digest)?;
+        self.by_age.remove(&(opened, *digest));
+        self.charged_bytes -= entry.charged_bytes.load(Ordering::Relaxed);
+        Some(entry)
+    }
+
+    /// Removes the least recently opened entry that is not in use.
+    fn pop_unused(&mut self) -> Option<Arc<Entry>> {
+        let (_, digest) = *self.by_age.iter().find(|(_, digest)| Arc::strong_count(&self.entries[digest].1) == 1)?;
+        self.remove(&digest)
+    }
 }
 
 /// A blob in the cache.
@@ -42,7 +74,7 @@ pub struct Entry {
     path: PathBuf,
     /// `None` once the blob is complete.
     partial: Mutex<Option<Partial>>,
-    /// What counts against the size of the cache, including a download in progress.
+    /// What counts against the size of the cache, including a download in progress. Changes only while the index is locked.
     charged_bytes: AtomicU64,
 }
 
@@ -55,31 +87,40 @@ struct Partial {
 
 impl Cache {
     pub fn open(folder: PathBuf, bytes_max: u64) -> Cache {
-        let mut entries = BTreeMap::new();
+        let mut index = Index::default();
         for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let digest = file.file_name().to_str().and_then(unhex).map(Digest);
             match digest.zip(file.metadata().ok()) {
                 Some((digest, found)) => {
                     let entry = Entry::new(digest, found.len(), file.path(), None);
-                    entries.insert(digest, (found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry));
+                    index.insert(found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
                 }
                 None => drop(fs::remove_file(file.path())),
             }
         }
-        let cache = Cache { folder, bytes_max, entries: Mutex::new(entries) };
+        let cache = Cache { folder, bytes_max, index: Mutex::new(index) };
         cache.evict(0);
         cache
     }
 
+    fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the size of a blob, if it has an entry.
+    pub fn bytes(&self, digest: &Digest) -> Option<u64> {
+        self.index().entries.get(digest).map(|(_, entry)| entry.bytes)
+    }
+
     /// Returns the entry of a blob and its file, which is empty if the blob is new.
     pub fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((opened, entry)) = entries.get_mut(&digest).filter(|(_, entry)| entry.bytes == bytes) {
-            *opened = SystemTime::now();
+        let mut index = self.index();
+        if let Some((_, entry)) = index.entries.get(&digest).filter(|(_, entry)| entry.bytes == bytes).cloned() {
+            index.insert(SystemTime::now(), entry.clone());
             match entry.file() {
                 // The agent's owner may delete cached files at any time.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                file => return Ok((entry.clone(), file?)),
+                file => return Ok((entry, file?)),
             }
         }
         fs::create_dir_all(&self.folder)?;
@@ -91,7 +132,7 @@ impl Cache {
         let file = Arc::new(file);
         let partial = Partial { file: file.clone(), is_present: vec![false; bytes.div_ceil(BLOCK_BYTES) as usize] };
         let entry = Entry::new(digest, bytes, path, Some(partial));
-        entries.insert(digest, (SystemTime::now(), entry.clone()));
+        index.insert(SystemTime::now(), entry.clone());
         Ok((entry, file))
     }
 
@@ -99,32 +140,27 @@ impl Cache {
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
         let bytes = range.end - range.start;
-        entry.charged_bytes.fetch_max(entry.bytes.min(present * BLOCK_BYTES + bytes), Ordering::Relaxed);
+        let (mut index, charged) = (self.index(), entry.bytes.min(present * BLOCK_BYTES + bytes));
+        let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
+        // The entry has been replaced if its file was deleted.
+        if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
+            index.charged_bytes += added;
+        }
+        drop(index);
         self.evict(bytes);
     }
 
     /// Removes the least recently opened blobs that are not in use, until the cache is within its limit and the disk
     /// has room for `incoming_bytes`.
     pub fn evict(&self, incoming_bytes: u64) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let charged = |entry: &Entry| entry.charged_bytes.load(Ordering::Relaxed);
-        let total: u64 = entries.values().map(|(_, entry)| charged(entry)).sum();
         let free = disk::free_bytes(&self.folder).unwrap_or(u64::MAX);
-        let mut excess =
-            total.saturating_sub(self.bytes_max).max((incoming_bytes + FREE_BYTES_MIN).saturating_sub(free));
-        if excess == 0 {
-            return;
-        }
-        let unused = entries.values().filter(|(_, entry)| Arc::strong_count(entry) == 1);
-        let mut unused: Vec<(SystemTime, Digest)> = unused.map(|(opened, entry)| (*opened, entry.digest)).collect();
-        unused.sort_unstable();
-        for (_, digest) in unused {
-            let (_, entry) = entries.remove(&digest).expect("the entry was listed above");
+        let mut index = self.index();
+        let lacking = (incoming_bytes + FREE_BYTES_MIN).saturating_sub(free);
+        let target = self.bytes_max.min(index.charged_bytes.saturating_sub(lacking));
+        while index.charged_bytes > target
+            && let Some(entry) = index.pop_unused()
+        {
             remove_files(&entry.path);
-            excess = excess.saturating_sub(charged(&entry));
-            if excess == 0 {
-                return;
-            }
         }
     }
 }

@@ -7,7 +7,7 @@
 
 mod cache;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transfer;
 
 use crate::{disk, runner};
@@ -16,6 +16,7 @@ use forge_event::Digest;
 use forge_kernels::host::Stop;
 use forge_projections::adapter::{self, Fault};
 use forge_protocol::message::{BlobAccess, BlobGrant};
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,7 +27,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use transfer::{Part, Transfers, Upload};
+use transfer::{Part, Transfers};
+pub(crate) use transfer::{UNREACHABLE, Upload};
 
 /// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
@@ -74,7 +76,13 @@ struct OpenBlobs {
 
 impl Drop for OpenBlobs {
     fn drop(&mut self) {
-        let files = std::mem::take(self.files.get_mut().unwrap_or_else(PoisonError::into_inner));
+        self.close();
+    }
+}
+
+impl OpenBlobs {
+    fn close(&self) {
+        let files = std::mem::take(&mut *self.files.lock().unwrap_or_else(PoisonError::into_inner));
         if !files.is_empty() {
             drop(files);
             self.blobs.cache.evict(0);
@@ -106,14 +114,36 @@ impl ShardBlobs {
         Ok(entry.link(path).is_ok())
     }
 
-    fn grant(&self, digest: &Digest) -> Result<&BlobGrant, Fault> {
-        let grant = self.access.read.iter().find(|grant| grant.digest == *digest);
-        grant.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard has no access to {digest}")))
+    /// Closes the blobs that the shard has read, which allows them to be evicted.
+    pub(crate) fn close(&self) {
+        self.open.close();
     }
 
-    fn check_cancelled(&self) -> Result<(), Fault> {
-        let is_cancelled = self.cancelled.load(Ordering::Relaxed);
-        if is_cancelled { Err(Fault::new(Stop::CANCELLED, "the shard was cancelled")) } else { Ok(()) }
+    /// Uploads a blob without caching it.
+    pub(crate) fn upload(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
+        self.block_on(self.blobs.transfers.upload(&self.access, digest, upload, &self.cancelled))
+    }
+
+    /// Returns the permission to read a blob. A task's assignment lists no sizes, so it asks the cache or else a node.
+    fn grant(&self, digest: &Digest) -> Result<Cow<'_, BlobGrant>, Fault> {
+        if let Some(grant) = self.access.read.iter().find(|grant| grant.digest == *digest) {
+            return Ok(Cow::Borrowed(grant));
+        }
+        let not_granted = || Fault::new("blob-not-granted", format!("the shard has no access to {digest}"));
+        let query = self.access.read_query.clone().ok_or_else(not_granted)?;
+        let bytes = match self.blobs.cache.bytes(digest) {
+            Some(bytes) => bytes,
+            None => self.block_on(self.blobs.transfers.size(&self.access, digest, &query))?,
+        };
+        Ok(Cow::Owned(BlobGrant { digest: *digest, bytes, query }))
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn check_cancelled(&self) -> Result<(), Fault> {
+        if self.is_cancelled() { Err(Fault::new(Stop::CANCELLED, "the shard was cancelled")) } else { Ok(()) }
     }
 
     /// Runs a transfer until it ends or the shard is cancelled.
@@ -151,7 +181,7 @@ impl ShardBlobs {
         if entry.next_download(&range).is_none() {
             return Ok(());
         }
-        let (grant, transfers) = (self.grant(&entry.digest)?, &self.blobs.transfers);
+        let (grant, transfers) = (&*self.grant(&entry.digest)?, &self.blobs.transfers);
         self.block_on(async {
             loop {
                 // Whoever waits here finds the blocks that were downloaded in the meantime.
@@ -186,7 +216,7 @@ impl ShardBlobs {
     }
 
     /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
-    fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
+    pub(crate) fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
         let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the scratch directory", &error);
         fs::create_dir_all(self.scratch_folder()).map_err(unwritable)?;
         let mut file = tempfile::tempfile_in(self.scratch_folder()).map_err(unwritable)?;
@@ -221,7 +251,7 @@ impl adapter::Blobs for ShardBlobs {
             None => (Digest::of(&first), Upload::Memory(first.into())),
             Some(second) => self.spool([Ok(first), second].into_iter().chain(parts))?,
         };
-        self.block_on(self.blobs.transfers.upload(&self.access, &digest, &upload, &self.cancelled))?;
+        self.upload(&digest, &upload)?;
         if upload.bytes() <= KEPT_BYTES_MAX {
             // Without the copy, the blob is downloaded when it is needed.
             let _ = self.keep(digest, &upload);

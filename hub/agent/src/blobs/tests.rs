@@ -15,7 +15,7 @@ const AMPLE_CACHE_BYTES: u64 = 8 << 30;
 const LARGE_BYTES: u64 = WHOLE_BYTES_MAX + 3 * BLOCK_BYTES / 2;
 
 /// A hub's blob store, and an agent that uses it.
-struct Rig {
+pub(crate) struct Rig {
     hub: Arc<Hub>,
     base: String,
     blobs: Arc<Blobs>,
@@ -54,6 +54,9 @@ impl Hub {
             return stream.write_all(b"HTTP/1.1 201 Created\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
         }
         let (_, blob) = self.blobs.iter().find(|(digest, _)| head[0].contains(&digest.to_string())).expect("a blob");
+        if head[0].starts_with("HEAD") {
+            return write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", blob.len());
+        }
         if head[0].contains("/blocks?") {
             let mut hasher = BlockHasher::starting_at(0);
             hasher.update(blob);
@@ -93,14 +96,37 @@ impl Rig {
         Rig { hub, base, blobs, data, _runtime: runtime }
     }
 
-    fn shard(&self) -> ShardBlobs {
+    pub(crate) fn empty() -> Rig {
+        Rig::new(Hub::default(), AMPLE_CACHE_BYTES)
+    }
+
+    /// Returns a rig whose hub never responds, and the connections that it accepts.
+    pub(crate) fn stalled() -> (Rig, mpsc::Receiver<TcpStream>) {
+        let (stalled, connections) = mpsc::sync_channel(0);
+        (Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, AMPLE_CACHE_BYTES), connections)
+    }
+
+    pub(crate) fn uploads(&self) -> Vec<Vec<u8>> {
+        self.hub.uploads.lock().expect("not poisoned").clone()
+    }
+
+    /// Returns the access of a task, which lists no blobs.
+    fn task(&self) -> ShardBlobs {
+        let access = BlobAccess { read: Vec::new(), read_query: Some(String::new()), ..(*self.shard().access).clone() };
+        ShardBlobs::new(self.blobs.clone(), access)
+    }
+
+    pub(crate) fn shard(&self) -> ShardBlobs {
         let grant = |(digest, blob): &(Digest, Vec<u8>)| BlobGrant {
             digest: *digest,
             bytes: blob.len() as u64,
             query: String::new(),
         };
         let (bases, read) = (vec![self.base.clone(); 2], self.hub.blobs.iter().map(grant).collect());
-        ShardBlobs::new(self.blobs.clone(), BlobAccess { bases, ca: None, read, write_query: String::new() })
+        ShardBlobs::new(
+            self.blobs.clone(),
+            BlobAccess { bases, ca: None, read, read_query: None, write_query: String::new() },
+        )
     }
 
     /// Reads a range of a blob in a new shard, and checks its contents.
@@ -175,6 +201,20 @@ fn concurrent_shards_share_downloads() {
 }
 
 #[test]
+fn tasks_that_start_together_download_an_unlisted_blob_once() {
+    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES)]), AMPLE_CACHE_BYTES);
+    let (digest, blob) = &rig.hub.blobs[0];
+    let run = || {
+        let (task, mut last) = (rig.task(), [0]);
+        task.read(digest, task.bytes(digest).expect("its size") - 1, &mut last).expect("read");
+        assert_eq!(blob.last(), last.first());
+    };
+    std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(run))));
+    run();
+    assert_eq!(rig.downloaded_bytes(), 3 * BLOCK_BYTES);
+}
+
+#[test]
 fn least_recently_used_blobs_are_evicted_unless_in_use() {
     let rig = Rig::new(Hub::with([1000, 1001, 1002, 5000].map(pattern)), 2500);
     let cached = || [0, 1, 2, 3].map(|blob| rig.is_cached(blob));
@@ -205,13 +245,13 @@ fn only_complete_blobs_survive_a_restart() {
 
 #[test]
 fn parts_are_uploaded_as_one_blob() {
-    let rig = Rig::new(Hub::default(), AMPLE_CACHE_BYTES);
+    let rig = Rig::empty();
     let blob = pattern(5 * BLOCK_BYTES / 2);
     for part_bytes in [blob.len(), 700_001] {
         let stored = rig.shard().put(&mut blob.chunks(part_bytes).map(|part| Ok(part.to_vec())));
         assert_eq!(stored, Ok((Digest::of(&blob), blob.len() as u64)));
     }
-    assert!(*rig.hub.uploads.lock().expect("not poisoned") == [blob.clone(), blob]);
+    assert!(rig.uploads() == [blob.clone(), blob]);
     assert_eq!(fs::read_dir(&rig.blobs.scratch).expect("the second upload was spooled").count(), 0);
 }
 
@@ -227,8 +267,7 @@ fn uploads_are_read_back_without_a_download() {
 
 #[test]
 fn cancelling_a_shard_stops_its_transfers() {
-    let (stalled, connections) = mpsc::sync_channel(0);
-    let rig = Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, AMPLE_CACHE_BYTES);
+    let (rig, connections) = Rig::stalled();
     for is_upload in [false, true] {
         let cancelled = Arc::new(AtomicBool::new(false));
         let (shard, digest) = (rig.shard().cancelled_by(cancelled.clone()), rig.hub.blobs[0].0);

@@ -4,7 +4,7 @@
 
 use crate::{disk, runner};
 use bytes::Bytes;
-use forge_event::Digest;
+use forge_event::{Digest, ShardReportedFailed};
 use forge_projections::adapter::Fault;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
 use forge_protocol::message::{BlobAccess, BlobGrant};
@@ -29,6 +29,9 @@ const ACCEPTS_REDIRECT: &str = "forge-direct";
 /// How many times every hub is tried before the shard fails. The delay between rounds doubles from `PAUSE_MIN`.
 const ATTEMPTS: u32 = 5;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// The code of a transfer that no node completed, and that may work later.
+pub const UNREACHABLE: &str = "blob-unreachable";
 
 /// The HTTP clients of an agent.
 #[derive(Debug, Default)]
@@ -133,6 +136,23 @@ impl Transfers {
         Ok(client)
     }
 
+    /// Asks for the size of a blob.
+    pub async fn size(&self, access: &BlobAccess, digest: &Digest, query: &str) -> Result<u64, Fault> {
+        let client = self.client(Trust::Cluster(access.ca.clone()))?;
+        let ask = async |base: &str| {
+            let response = next_part(client.head(format!("{base}/v1/blobs/{digest}?{query}")).send()).await?;
+            let response = expect_success(response).await?;
+            let bytes = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+            bytes.ok_or_else(|| FetchError::Failed("the response has no Content-Length".into()))
+        };
+        let (FetchError::Failed(reason) | FetchError::Rejected(_, reason) | FetchError::DiskFull(reason)) =
+            match try_hubs(access, ask).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => error,
+            };
+        Err(Fault::new(UNREACHABLE, format!("blob {digest}: {reason}")))
+    }
+
     /// Downloads the hashes of a blob's blocks, and verifies them against its digest.
     pub async fn block_hashes(&self, access: &BlobAccess, grant: &BlobGrant) -> Result<Vec<BlockHash>, Fault> {
         let client = self.client(Trust::Cluster(access.ca.clone()))?;
@@ -222,30 +242,39 @@ impl Transfers {
             let request = client.put(&url).timeout(timeout).header(CONTENT_TYPE, "application/octet-stream");
             let request = request.header(CONTENT_LENGTH, bytes).body(contents.body(cancelled.clone()));
             let response = request.send().await.map_err(describe)?;
-            let code = match response.status() {
-                reqwest::StatusCode::CONFLICT => Some(forge_event::ShardReportedFailed::OVER_QUOTA),
-                reqwest::StatusCode::PAYLOAD_TOO_LARGE => Some("output-too-large"),
-                _ => None,
-            };
-            match (expect_success(response).await, code) {
-                (Err(FetchError::Failed(reason)), Some(code)) => Err(FetchError::Rejected(code, reason)),
-                (outcome, _) => outcome.map(drop),
+            let status = response.status();
+            if status.is_success() {
+                return Ok(());
             }
+            Err(upload_error(status, &next_part(response.text()).await.unwrap_or_default()))
         };
         try_hubs(access, upload).await.map_err(|error| {
             let (code, reason) = match error {
                 FetchError::Rejected(code, reason) => (code, reason),
-                FetchError::Failed(reason) | FetchError::DiskFull(reason) => ("blob-unreachable", reason),
+                FetchError::Failed(reason) | FetchError::DiskFull(reason) => (UNREACHABLE, reason),
             };
             Fault::new(code, format!("cannot upload {bytes} bytes: {reason}"))
         })
     }
 }
 
+/// Classifies the response to a failed upload. Its status is not enough: an ended lease is a 409, like a full quota.
+fn upload_error(status: reqwest::StatusCode, body: &str) -> FetchError {
+    let problem: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
+    let detail = problem["detail"].as_str().unwrap_or(body);
+    match problem["code"].as_str() {
+        Some("quota-exceeded") => FetchError::Rejected(ShardReportedFailed::OVER_QUOTA, detail.into()),
+        _ if status == reqwest::StatusCode::PAYLOAD_TOO_LARGE => {
+            FetchError::Rejected("output-too-large", detail.into())
+        }
+        _ => FetchError::Failed(format!("{status}: {detail}")),
+    }
+}
+
 fn download_fault(grant: &BlobGrant, error: FetchError) -> Fault {
     match error {
         FetchError::Failed(reason) | FetchError::Rejected(_, reason) => {
-            Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest))
+            Fault::new(UNREACHABLE, format!("blob {}: {reason}", grant.digest))
         }
         FetchError::DiskFull(reason) => {
             disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
@@ -312,7 +341,7 @@ fn describe(error: reqwest::Error) -> String {
 }
 
 fn http_error(error: reqwest::Error) -> Fault {
-    Fault::new("blob-unreachable", describe(error))
+    Fault::new(UNREACHABLE, describe(error))
 }
 
 /// Waits up to [`READ_TIMEOUT`] for the next part of a response.
@@ -413,6 +442,15 @@ mod tests {
                 body(bytes)
             }
         })
+    }
+
+    #[test]
+    fn only_a_full_quota_is_reported_as_one() {
+        let conflict = |code: &str| {
+            upload_error(reqwest::StatusCode::CONFLICT, &serde_json::json!({"code": code, "detail": "why"}).to_string())
+        };
+        assert_eq!(conflict("quota-exceeded"), FetchError::Rejected("blob-quota-exceeded", "why".into()));
+        assert_eq!(conflict("invalid-transition"), FetchError::Failed("409 Conflict: why".into()));
     }
 
     #[test]

@@ -186,6 +186,7 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
         adapter_version: forge_projections::Adapters::newest(&forge_adapters::Registry, kind)
             .map_or(1, |a| a.version()),
         resources: forge_event::Resources::one_core(0),
+        may_hand_back: false,
         payload,
         blobs: None,
     }
@@ -364,6 +365,26 @@ async fn cancelled_shard_frees_its_slot() {
     opened.fetch_or(1 << 3, Ordering::SeqCst);
     let (_, bytes) = result_of(&mut recv, &mut Assembler::new()).await;
     assert_eq!(bytes, [3]);
+    agent.stop();
+    agent.ended().await;
+}
+
+#[tokio::test]
+async fn shard_that_waits_behind_a_long_one_is_handed_back_if_it_may_be() {
+    let (hub, folder) = (FakeHub::start(10), folder());
+    let agent = hub.agent(&folder, AgentConfig { slots: 1, ..plain(&folder) }).await;
+    let session = hub.session(&Log::default()).await;
+    let sleeping = |shard, sleep_us, may_hand_back| {
+        let payload = forge_adapters::null::Payload { sleep_us, result_bytes: 1 }.encode().to_vec();
+        Assign { may_hand_back, ..assign("null", shard, payload) }
+    };
+    let (mut long, _recv) = session.open(sleeping(1, 600_000_000, true)).await;
+    let (_send, mut patient) = session.open(sleeping(2, 1, false)).await;
+    let (_send, mut recv) = session.open(sleeping(3, 1, true)).await;
+    let answer = read(&mut recv, &mut Assembler::new()).await;
+    assert!(matches!(&answer, AgentToHub::Failed { code, .. } if code == "not-started-in-time"), "{answer:?}");
+    long.reset(CloseCode::Cancelled.number().into()).expect("the stream is open");
+    result_of(&mut patient, &mut Assembler::new()).await;
     agent.stop();
     agent.ended().await;
 }

@@ -1,8 +1,9 @@
-//! Node-to-node RPC: announcements, command forwarding, status polling and leadership transfer.
+//! Node-to-node RPC: announcements, command forwarding, status polling, leadership transfer and live logs.
 
 mod announce;
 mod forward;
 mod leadership;
+mod logs;
 mod request;
 mod serve;
 mod statuses;
@@ -33,6 +34,7 @@ pub struct Peers {
     pub(super) hub: Hub,
     transport: Arc<dyn Transport>,
     statuses: Arc<PeerStatuses>,
+    logs: Arc<logs::LiveLogs>,
     run: RunId,
     /// `None` for simulated nodes and exported logs.
     log_dir: Option<PathBuf>,
@@ -41,7 +43,7 @@ pub struct Peers {
 impl Peers {
     pub fn new(hub: Hub, transport: Arc<dyn Transport>, log_dir: Option<PathBuf>) -> Peers {
         let run = RunId(hub.clock().random());
-        Peers { hub, transport, statuses: Arc::default(), run, log_dir }
+        Peers { hub, transport, statuses: Arc::default(), logs: logs::LiveLogs::without_agents(), run, log_dir }
     }
 
     pub fn transport(&self) -> &Arc<dyn Transport> {

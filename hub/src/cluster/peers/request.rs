@@ -4,9 +4,10 @@ use super::{Announcement, Peers, REQUEST, RunId, Verdict};
 use crate::clock::Clock;
 use bytes::Bytes;
 use forge_api::running::AttemptProgress;
-use forge_event::{LeaseId, NodeId, Timestamp};
+use forge_event::{AgentId, LeaseId, NodeId, Timestamp};
 use forge_log::{Health, MembershipError};
 use forge_network::{Link, LinkKind, Transport};
+use forge_protocol::log::{LogPart, LogRequest};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -32,6 +33,8 @@ pub enum PeerRequest {
     Announce(Announcement),
     /// Says that the sender is shutting down.
     Shutdown(RunId),
+    /// Asks for the output of a task whose agent is connected to the node.
+    Log(AgentId, LogRequest),
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -44,6 +47,8 @@ pub enum PeerResponse {
     Progress(Vec<(LeaseId, AttemptProgress)>),
     Announce(Verdict),
     Shutdown,
+    /// `None` if the agent is not connected or did not answer.
+    Log(Option<LogPart>),
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -127,7 +132,11 @@ pub async fn request(
     let opened = tokio::time::timeout(RESPONSE_TIMEOUT, transport.open(to, LinkKind::Forward)).await;
     let Ok(Ok(link)) = opened else { return Err(NoResponse { may_have_arrived: false }) };
     let since = Instant::now();
-    let timeout = if matches!(request, PeerRequest::Announce(_)) { ANNOUNCE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    let timeout = match request {
+        PeerRequest::Announce(_) => ANNOUNCE_TIMEOUT,
+        PeerRequest::Log(..) => super::logs::REMOTE_TIMEOUT,
+        _ => RESPONSE_TIMEOUT,
+    };
     match tokio::time::timeout(timeout, exchange(link, request)).await {
         Ok(Ok(reply)) => Ok((reply, since.elapsed())),
         _ => Err(NoResponse { may_have_arrived: true }),
@@ -180,6 +189,7 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
             peers.statuses.mark_stopped(from, run);
             PeerResponse::Shutdown
         }
+        Ok(PeerRequest::Log(agent, wanted)) => PeerResponse::Log((peers.logs.read_local)(agent, wanted).await),
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {

@@ -134,7 +134,9 @@ impl<C: Connection> Session<'_, C> {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
         };
-        match (checks.bits == 0).then(|| self.jobs.blob_checks(self.hub, lease)).flatten() {
+        let settled = if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
+        let checks = settled.unwrap_or(checks);
+        match settled.is_none().then(|| self.jobs.blob_checks(self.hub, lease)).flatten() {
             Some(blob_checks) => {
                 let checked = blob_checks.run(self.dispatcher.clone(), bytes, checks);
                 self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));

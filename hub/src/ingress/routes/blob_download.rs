@@ -3,7 +3,7 @@
 use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiResult};
-use crate::storage::blobs::{LEASE_ENDED, Operation};
+use crate::storage::blobs::LEASE_ENDED;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -47,7 +47,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
         return Ok(missing);
     };
-    if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| g.operation != Operation::Get) {
+    if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
     }
     let bound = request.grant.as_ref().and_then(|grant| grant.range);
@@ -114,7 +114,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     security(("key" = ["blobs"])))]
 pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
-    if request.grant.as_ref().is_some_and(|grant| grant.operation != Operation::Get || grant.range.is_some()) {
+    if request.grant.as_ref().is_some_and(|grant| !grant.operation.allows("GET") || grant.range.is_some()) {
         return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
     }
     let blob = request.blob(&digest).await?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;

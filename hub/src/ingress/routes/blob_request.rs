@@ -6,7 +6,7 @@ use crate::ingress::middleware::Caller;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
-use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, StoreError};
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, StoreError};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
@@ -82,11 +82,13 @@ impl BlobRequest {
     /// Returns the blob if, according to this node's state, the caller's project has it.
     fn known_blob(&self, digest: &Digest) -> Option<Blob> {
         let job = self.lease().map(|(_, lease)| lease.job);
+        // A task's URL names no blob, so it must not reach the project's other files.
+        let is_job_only = self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task);
         self.hub.read(|world| {
             let blobs = world.tenants.blobs();
             // A job's intermediate blobs are visible only to its agents.
             let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
-            blobs.get(self.project, digest).filter(|blob| is_own || blob.is_visible()).cloned()
+            blobs.get(self.project, digest).filter(|blob| is_own || (blob.is_visible() && !is_job_only)).cloned()
         })
     }
 

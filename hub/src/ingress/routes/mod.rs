@@ -41,6 +41,7 @@ mod shards;
 mod statements;
 mod stream;
 mod sweeps;
+mod task_log;
 mod tasks;
 mod values;
 mod verification;
@@ -90,6 +91,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(tasks::summary))
         .routes(routes!(tasks::show))
         .routes(routes!(tasks::download))
+        .routes(routes!(task_log::show))
         .routes(routes!(shards::list))
         .routes(routes!(shards::show))
         .routes(routes!(shards::log))

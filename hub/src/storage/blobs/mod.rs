@@ -202,10 +202,7 @@ impl BlobStore {
         if !verify(&key, &grant.message(digest), &signature) {
             return Err("invalid URL signature");
         }
-        // HEAD reveals a blob's size or an upload's progress. Agents must not learn that another agent has uploaded the
-        // same blob, because that would reveal a spot check.
-        let allows_head = method == "HEAD" && grant.operation != Operation::Keep;
-        if grant.method() != method && !allows_head {
+        if !grant.operation.allows(method) {
             return Err("the URL was signed for a different HTTP method");
         }
         // A key, agent or job that this node has not seen yet must be new, and therefore still live.

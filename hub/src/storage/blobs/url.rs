@@ -12,10 +12,26 @@ pub enum Operation {
     Put,
     /// Upload any output blobs of an attempt, up to `bytes` in total.
     Keep,
+    /// Upload as with [`Operation::Keep`], and read any blob that the attempt's job holds. It would reveal a spot check,
+    /// so only tasks get it.
+    Task,
 }
 
 impl Operation {
-    const ALL: [(Operation, &str); 3] = [(Operation::Get, "get"), (Operation::Put, "put"), (Operation::Keep, "keep")];
+    const ALL: [(Operation, &str); 4] =
+        [(Operation::Get, "get"), (Operation::Put, "put"), (Operation::Keep, "keep"), (Operation::Task, "task")];
+
+    /// Returns whether a request with this HTTP method is permitted.
+    pub fn allows(self, method: &str) -> bool {
+        match method {
+            "GET" => matches!(self, Operation::Get | Operation::Task),
+            "PUT" => self != Operation::Get,
+            // HEAD reveals a blob's size or an upload's progress. Agents must not learn that another agent has uploaded
+            // the same blob, because that would reveal a spot check.
+            "HEAD" => self != Operation::Keep,
+            _ => false,
+        }
+    }
 
     fn name(self) -> &'static str {
         Operation::ALL.iter().find(|(operation, _)| *operation == self).map_or("", |(_, name)| name)
@@ -36,7 +52,7 @@ pub enum Holder {
 pub struct Grant {
     pub operation: Operation,
     pub project: ProjectId,
-    /// Size of the blob, or the maximum size for [`Operation::Keep`].
+    /// Size of the blob, or the maximum size for an attempt's uploads.
     pub bytes: u64,
     /// The inclusive byte range that may be read.
     pub range: Option<(u64, u64)>,
@@ -45,7 +61,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Returns the permitted HTTP method.
+    /// Returns the main HTTP method.
     pub fn method(&self) -> &'static str {
         if self.operation == Operation::Get { "GET" } else { "PUT" }
     }
@@ -53,7 +69,7 @@ impl Grant {
     /// Returns the message to sign. It includes the digest unless the grant covers any blob.
     pub fn message(&self, digest: &Digest) -> Vec<u8> {
         let path = match self.operation {
-            Operation::Keep => "*".to_string(),
+            Operation::Keep | Operation::Task => "*".to_string(),
             _ => digest.to_string(),
         };
         format!("forge blob url v1\n{} /v1/blobs/{path}\n{self}", self.method()).into_bytes()

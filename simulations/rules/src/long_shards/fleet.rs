@@ -284,7 +284,15 @@ impl Fleet {
             if !agent.unfinished.contains_key(&lease) && !agent.undelivered.contains(&lease) {
                 agent.unfinished.insert(lease, self.now);
                 let (kind, resources) = (marked::KIND.into(), self.jobs[&lease.job].shards.needs);
-                let assign = Assign { lease, kind, adapter_version: 1, resources, payload: Vec::new(), blobs: None };
+                let assign = Assign {
+                    lease,
+                    kind,
+                    adapter_version: 1,
+                    resources,
+                    may_hand_back: false,
+                    payload: Vec::new(),
+                    blobs: None,
+                };
                 agent.queue.push(assign).expect("no job needs more than a machine");
             }
         }

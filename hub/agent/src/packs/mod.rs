@@ -1,0 +1,78 @@
+//! Packs: the logs and small output files of several tasks of one job, uploaded as one blob.
+//!
+//! A result refers to its slices of a pack, so it is sent only once the pack is stored. Until then it holds its lease,
+//! but no core.
+
+mod finished;
+
+pub(crate) use finished::{Finished, Member, upload};
+
+use forge_event::JobId;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A pack is uploaded once it has this size, and takes no further members.
+const FULL_BYTES: usize = 4 << 20;
+/// A pack is uploaded this long after the earliest of its tasks started. A longer task does not wait at all, because the
+/// hub may keep its cores reserved until it has the result.
+const WAIT: Duration = Duration::from_millis(100);
+
+const _: () = assert!(FULL_BYTES as u64 + finished::SHARED_BYTES_MAX <= forge_adapters::command::PACK_BYTES_MAX);
+
+/// The finished tasks that wait for an upload. There are no more than the agent has leases.
+///
+/// Each job has one upload at a time, so its packs grow when the hub is slow.
+#[derive(Debug, Default)]
+pub(crate) struct Packs {
+    jobs: BTreeMap<JobId, Waiting>,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    members: Vec<Member>,
+    bytes: usize,
+    /// `None` if there are no members.
+    due: Option<Instant>,
+    is_uploading: bool,
+}
+
+impl Packs {
+    pub fn add(&mut self, member: Member) {
+        let (waiting, due) = (self.jobs.entry(member.lease.job).or_default(), member.started + WAIT);
+        waiting.due = Some(waiting.due.map_or(due, |earlier| earlier.min(due)));
+        waiting.bytes += member.bytes.len();
+        waiting.members.push(member);
+    }
+
+    /// Returns when the next pack is due, unless something else happens first.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.jobs.values().filter(|waiting| !waiting.is_uploading).filter_map(|waiting| waiting.due).min()
+    }
+
+    /// Returns a pack that is full or due, or to which nothing more can be added. Call [`Packs::uploaded`] afterwards.
+    pub fn take_ready(&mut self, now: Instant, has_more: impl Fn(JobId) -> bool) -> Option<(JobId, Vec<Member>)> {
+        let (job, waiting) = self.jobs.iter_mut().find(|(job, waiting)| {
+            let is_ready = |due| due <= now || waiting.bytes >= FULL_BYTES || !has_more(**job);
+            !waiting.is_uploading && waiting.due.is_some_and(is_ready)
+        })?;
+        let (mut count, mut bytes) = (0, 0);
+        while count < waiting.members.len() && bytes < FULL_BYTES {
+            bytes += waiting.members[count].bytes.len();
+            count += 1;
+        }
+        let members = waiting.members.drain(..count).collect();
+        waiting.due = waiting.due.filter(|_| !waiting.members.is_empty());
+        (waiting.bytes, waiting.is_uploading) = (waiting.bytes - bytes, true);
+        Some((*job, members))
+    }
+
+    /// Records that a job's upload has ended, in whatever way.
+    pub fn uploaded(&mut self, job: JobId) {
+        self.jobs.entry(job).or_default().is_uploading = false;
+        self.jobs.retain(|_, waiting| waiting.is_uploading || !waiting.members.is_empty());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,55 @@
+//! What a session needs from the machine that it runs on.
+
+use forge_event::LeaseId;
+use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::{Assign, AttemptOutcome, HubAddress, Welcome};
+
+/// An event from a running shard.
+#[derive(Debug)]
+pub enum ShardEvent {
+    /// The partial result of the first `cells` cells.
+    Checkpoint {
+        lease: LeaseId,
+        cells: u64,
+        result: Vec<u8>,
+    },
+    Ended(LeaseId, AttemptOutcome),
+}
+
+/// Runs a session's shards and persists the agent's state. Simulations provide their own implementation.
+pub trait Host: Send {
+    /// Accepts an assignment. Returns the outcome if the shard finished immediately.
+    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome>;
+
+    /// Stops a shard, or drops it if it has not started.
+    fn cancel(&mut self, lease: LeaseId);
+
+    /// Waits for the next event from any shard. Cancel safe.
+    fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
+
+    /// The share of cores in use.
+    fn load_permille(&self) -> u16;
+
+    /// Returns how far a shard has got, or 0 if it has not started.
+    fn progress_permille(&self, lease: LeaseId) -> u16;
+
+    /// Returns what a task has printed, which is nothing if it has not started or has already delivered its result.
+    fn read_log(&self, request: LogRequest) -> LogPart {
+        LogPart::empty(request.offset)
+    }
+
+    /// Called when the agent starts to shut down.
+    fn draining(&mut self) {}
+
+    /// Persists the epoch and incarnation of a session that has started.
+    fn save_session(&mut self, _: &Welcome) {}
+
+    /// Called when a session starts, with the current hub addresses.
+    fn connected(&mut self, hubs: &[HubAddress]);
+
+    /// Called when the hub addresses change.
+    fn hubs_changed(&mut self, hubs: &[HubAddress]);
+
+    /// Persists the position and hash of the agent's chain, if they have changed.
+    fn save_chain(&mut self, chain: (u64, [u8; 32]));
+}

@@ -1,0 +1,174 @@
+//! What a task has printed: from its agent while it runs, and from its result afterwards.
+
+use super::blob_request::blob_error;
+use crate::blocking::spawn_blocking;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::retired_problem;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_adapters::command::{Log, Slice, TaskResult};
+use forge_api::task_log::{LogChunk, LogSource, LogStream};
+use forge_api::{Code, Problem};
+use forge_event::{AgentId, AttemptNumber, JobId, LeaseId, NodeId, ProjectId, ShardIndex};
+use forge_projections::{RowOutcome, TaskRow, World};
+use forge_protocol::log::{LogPart, LogRequest, Stream, part_at};
+use futures::TryStreamExt;
+use std::io;
+
+/// Where a client is in a log.
+#[derive(Clone, Copy)]
+struct Cursor {
+    stream: LogStream,
+    attempt: Option<AttemptNumber>,
+    offset: u64,
+    restarted: bool,
+}
+
+/// What the state knows about a task.
+struct Found {
+    project: ProjectId,
+    job: JobId,
+    task: ShardIndex,
+    /// The running attempt, its agent, and the node that this is connected to.
+    running: Option<(AttemptNumber, AgentId, Option<NodeId>)>,
+    /// Whether the task will never get a row unless it has one already.
+    is_closed: bool,
+}
+
+/// Returns part of what a task has printed, whether it is still running or has ended.
+///
+/// To follow the output, repeat the request with the response's `attempt` and with `next_offset` as the `offset`, until
+/// it is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. Only the log of a task's last attempt
+/// is kept.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/log", operation_id = "getTaskLog", tag = "jobs",
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("stream" = Option<String>, Query, description = "`stdout` (the default) or `stderr`"),
+        ("offset" = Option<u64>, Query, description = "How many of the bytes that the program wrote to skip. Default: 0"),
+        ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If another one has taken its place, the log restarts from 0")),
+    responses((status = 200, body = LogChunk)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
+    let named = |name: &str| LogStream::ALL.into_iter().find(|stream| stream.name() == name);
+    let stream = request.parse_parameter("stream", |name| named(name).ok_or("expected `stdout` or `stderr`"))?;
+    let cursor = Cursor {
+        stream: stream.unwrap_or(LogStream::Stdout),
+        attempt: request.parse_parameter("attempt", str::parse)?,
+        offset: request.parse_parameter("offset", str::parse)?.unwrap_or(0),
+        restarted: false,
+    };
+    let view = request.view().await?.with_job(&id)?;
+    let found = view.find(|world| find(&request, world, (&id, &n), cursor.attempt))?;
+    let chunk = match found.running {
+        Some((attempt, agent, node)) => {
+            let (cursor, lease) = (cursor.of_attempt(attempt), LeaseId { job: found.job, shard: found.task, attempt });
+            let stream = if cursor.stream == LogStream::Stdout { Stream::Stdout } else { Stream::Stderr };
+            let wanted = LogRequest { lease, stream, offset: cursor.offset };
+            let part = async { request.rest.peers.read_log(node?, agent, wanted).await }.await;
+            part.map_or_else(|| cursor.nothing(LogSource::Unreachable), |part| cursor.chunk(LogSource::Live, part))
+        }
+        None => match row(&request, &found).await? {
+            Some(TaskRow { attempt, outcome: RowOutcome::Result(result), .. }) => {
+                stored(&request, found.project, &result, cursor.of_attempt(attempt)).await?
+            }
+            row => LogChunk { complete: row.is_some() || found.is_closed, ..cursor.nothing(LogSource::None) },
+        },
+    };
+    Ok(view.mark(response::json(StatusCode::OK, &chunk)))
+}
+
+/// Looks up a task. Of two attempts that race, it prefers the one that the client is `following`, and else the older.
+fn find(
+    request: &ApiRequest,
+    world: &World,
+    (id, n): (&str, &str),
+    following: Option<AttemptNumber>,
+) -> Result<Found, Problem> {
+    let (job, known) = request.job(world, id)?;
+    // A client may start to follow a task before its job has been planned.
+    let exists =
+        |task: &u32| known.tasks.is_some() && (known.stages.is_empty() || u64::from(*task) < known.shard_count);
+    let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
+    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(task));
+    let running = grants.min_by_key(|(_, grant)| Some(grant.attempt) != following).map(|(agent, grant)| {
+        (grant.attempt, agent, world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node))
+    });
+    let is_unsigned = || world.aggregation.chains().awaiting_signature(job).any(|result| result.lease.shard == task);
+    Ok(Found { project: known.project(), job, task, running, is_closed: known.ended.is_some() && !is_unsigned() })
+}
+
+async fn row(request: &ApiRequest, &Found { job, task, .. }: &Found) -> Result<Option<TaskRow>, Problem> {
+    let hub = request.hub().clone();
+    let read = spawn_blocking(move || hub.retired().scan(|reader| reader.row(job, task))).await;
+    read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)
+}
+
+async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor: Cursor) -> Result<LogChunk, ApiError> {
+    let result = TaskResult::decode(result).ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))?;
+    let log = if cursor.stream == LogStream::Stdout { result.stdout } else { result.stderr }.unwrap_or_default();
+    let (offset, slice) = slice_at(&log, cursor.offset);
+    let part = LogPart { offset, bytes: read(request, project, slice).await?, written: log.written_bytes() };
+    let chunk = cursor.chunk(LogSource::Stored, part);
+    Ok(LogChunk { complete: !chunk.has_more(), ..chunk })
+}
+
+/// Returns the offset and the place of the part that answers a request for `offset`.
+fn slice_at(log: &Log, offset: u64) -> (u64, Slice) {
+    let omitted = log.omitted_at..log.omitted_at + log.omitted_bytes;
+    let part = part_at(offset, &omitted, log.written_bytes());
+    let within = if part.start < omitted.end { part.start } else { part.start - log.omitted_bytes };
+    (part.start, Slice { offset: log.kept.offset.saturating_add(within), bytes: part.end - part.start, ..log.kept })
+}
+
+async fn read(request: &ApiRequest, project: ProjectId, slice: Slice) -> Result<Vec<u8>, ApiError> {
+    let Slice { digest, offset, bytes } = slice;
+    if bytes == 0 {
+        return Ok(Vec::new());
+    }
+    let size = request.hub().read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
+    let size = size.ok_or_else(|| Problem::new(Code::NotFound, "the job's logs have been deleted"))?;
+    let parts = request.rest.blobs.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(blob_error)?;
+    Ok(parts.try_collect::<Vec<_>>().await.map_err(|error| blob_error(error.into()))?.concat())
+}
+
+impl Cursor {
+    /// Returns where to go on in the log of `attempt`.
+    fn of_attempt(self, attempt: AttemptNumber) -> Cursor {
+        let restarted = self.offset > 0 && self.attempt.is_some_and(|followed| followed != attempt);
+        Cursor { attempt: Some(attempt), offset: if restarted { 0 } else { self.offset }, restarted, ..self }
+    }
+
+    fn chunk(self, source: LogSource, LogPart { offset, bytes, written }: LogPart) -> LogChunk {
+        let next_offset = offset + bytes.len() as u64;
+        let (encoding, data) = LogChunk::encode(bytes);
+        LogChunk {
+            stream: self.stream,
+            attempt: self.attempt,
+            restarted: self.restarted,
+            source,
+            omitted_bytes: offset - self.offset,
+            offset,
+            encoding,
+            data,
+            next_offset,
+            written_bytes: written,
+            complete: false,
+        }
+    }
+
+    fn nothing(self, source: LogSource) -> LogChunk {
+        self.chunk(source, LogPart::empty(self.offset))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offsets_of_the_program_are_mapped_into_the_pack() {
+        let log =
+            Log { kept: Slice { offset: 1000, bytes: 20, ..Slice::default() }, omitted_at: 10, omitted_bytes: 80 };
+        let parts = [3, 10, 95, 100].map(|offset| slice_at(&log, offset)).map(|(at, s)| (at, s.offset, s.bytes));
+        assert_eq!(parts, [(3, 1003, 7), (90, 1010, 10), (95, 1015, 5), (100, 1020, 0)]);
+    }
+}
