@@ -13,6 +13,7 @@ pub mod file;
 pub mod heatmap;
 mod plot;
 mod scale;
+pub mod scatter;
 
 pub use plot::plot;
 pub use scale::Scale;
