@@ -10,6 +10,9 @@ DATA = pathlib.Path(__file__).parent.parent / "oracles" / "data"
 CLIENT = ["jobs:read", "jobs:write", "blobs", "ledger:read"]
 # Spot-checks every result.
 CHECKED = {"mode": "adaptive", "assurance": "critical"}
+# A parameter study in which one task exits with an error and one sleeps beyond its time limit.
+STUDY = """case {method}.{n} in newton.3) echo 'ValueError: <b>singular</b> matrix' >&2; exit 3;; secant.7) sleep 60;; esac
+echo 'fitting {method}'; echo {n} > fit.txt; m={method}; echo '{"loss": '$((${#m} * 100 / {n} - {task}))', "note": "ok"}'"""
 
 
 def npy(rows, columns, value):
@@ -79,15 +82,31 @@ def populate(hub):
     assert states == {"succeeded"}, states
     assert hub.wait(failed) == "failed"
 
+    add_commands(hub, option)
+
     other = hub.call("POST", "/v1/projects", {"name": "ocean"})["id"]
     hub.call("POST", f"/v1/projects/{other}/credits", {"amount": "50", "reference": "invoice 7"}, hub.admin_key)
     hub.client_key = hub.call("POST", "/v1/keys", {"label": "desk", "scopes": CLIENT, "project": hub.project})["key"]
     add_untrusted_agents(hub)
 
     hub.submit("long-run", "null", {"shards": 3000, "sleep_us": 500_000}, priority=2)
-    hub.submit("needs-a-gpu", "monte_carlo", option, requirements={"gpu": "a100"}, allow_wait=True)
+    gpu = hub.submit("needs-a-gpu", "monte_carlo", option, requirements={"gpu": "a100"}, allow_wait=True)
+    hub.submit("waits", "command", {"argv": ["ls", "fits"]}, after=[{"job": gpu, "folder": "fits"}, {"job": done[0]}])
     paused = hub.submit("paused", "null", {"shards": 100, "sleep_us": 100_000})
     hub.call("POST", f"/v1/jobs/{paused}/pause", {"reason": "freeing up capacity"})
+
+
+def add_commands(hub, option):
+    """Adds a parameter study with failed tasks, a command with one task, and a sweep."""
+    each = [{"name": "method", "values": ["newton", "secant", "bisection"]}, {"name": "n", "from": 1, "to": 10}]
+    small = {"mem_bytes_min": 64 << 20}
+    study = {"argv": ["sh", "-c", STUDY], "each": each, "outputs": ["fit.txt"], "time_limit": "3s"}
+    hub.study = hub.submit("study", "command", study, requirements=small)
+    jobs = [hub.submit("one-task", "command", {"argv": ["sh", "-c", "seq 100; echo warning >&2"]}, requirements=small)]
+    for strike in (95, 100, 105):
+        spec = {**option, "params": {**option["params"], "strike": strike}, "samples": 10_000}
+        jobs.append(hub.submit(f"strike-{strike}", "monte_carlo", spec, labels={"sweep": "s0123456789", "each.strike": str(strike)}))
+    assert [hub.wait(job) for job in [hub.study, *jobs]] == ["failed"] + ["succeeded"] * len(jobs)
 
 
 def add_untrusted_agents(hub):

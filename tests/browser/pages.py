@@ -12,11 +12,12 @@ AXE_VIEWS = 2
 HEIGHT = 900
 # Maximum number of links to follow per page type, such as the events of the log.
 LINKS_PER_TYPE_MAX = 8
-FILE = re.compile(r"/(jobs\.csv|files/|ui/|jobs/\w+/(result|images))")
+FILE = re.compile(r"/(jobs\.csv|files/|ui/|jobs/\w+/(result|images|tasks\.csv|tasks/\d+/(file|logs))|sweeps/\w+/jobs\.csv)")
 LINKS = "[...document.querySelectorAll('[href], [src]')].map(one => one.getAttribute('href') ?? one.getAttribute('src'))"
 # Expands or collapses every <details> element, so that its content is checked too.
 OPEN_ALL = "isOpen => document.querySelectorAll('details').forEach(one => one.open = isOpen)"
-OVERFLOWING_TABLES = """() => [...document.querySelectorAll('.scroll')].filter(one => one.scrollWidth > one.clientWidth + 1)
+# A table whose columns are the user's own may scroll.
+OVERFLOWING_TABLES = """() => [...document.querySelectorAll('.scroll:not(.results)')].filter(one => one.scrollWidth > one.clientWidth + 1)
     .map(one => one.innerText.split('\\n')[0])"""
 AXE = """axe.run({resultTypes: ['violations']}).then(({violations}) => violations.flatMap(({id, nodes}) =>
     nodes.slice(0, 3).map(({target, failureSummary}) => `${id}: ${target} ${failureSummary.replaceAll('\\n', ' ')}`)))"""

@@ -1,4 +1,4 @@
-"""End-to-end user workflows: keyboard only, without JavaScript, file upload, payouts and leader failover."""
+"""End-to-end user workflows: keyboard only, without JavaScript, tasks and their logs, file upload, payouts and leader failover."""
 
 import re
 
@@ -92,6 +92,65 @@ def cancel(page, reason):
     page.get_by_label("Reason").fill(reason)
     page.get_by_role("button", name="Cancel job").click()
     expect(page.locator("#failure")).to_contain_text(reason)
+
+
+def tasks_by_keyboard(page, hub):
+    """Filters a command's tasks by cause, reads a log and retries the failed tasks, using only the keyboard."""
+    log_in(page, hub.urls[0], hub.client_key)
+    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    press(page, "1 task")
+    page.wait_for_url("**cause=exit**")
+    expect(page.locator("#table tbody tr")).to_have_count(1)
+    tab_to(page, "Table of tasks")
+    press(page, "2")
+    expect(page.locator("#stderr")).to_contain_text("<b>singular</b>")
+    press(page, "study")
+    page.wait_for_url("**#table")
+    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    press(page, "Retry failed…")
+    type_into(page, "Time limit", "500ms")
+    page.keyboard.press("Enter")
+    expect(page.locator("#progress")).to_contain_text("28 of the results were kept")
+    expect(page.locator(".page-header .status")).to_have_text("Failed")
+
+
+def tasks_without_javascript(page, hub):
+    """Sorts, pages, plots and downloads a command's tasks, and opens a sweep, with JavaScript disabled."""
+    log_in(page, hub.urls[0], hub.client_key)
+    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    first = page.locator("#table tbody th").first
+    for task in ("19", "20"):
+        page.get_by_role("link", name="loss", exact=True).click()
+        expect(first).to_have_text(task)
+    expect(page.get_by_role("list", name="Legend").get_by_role("listitem")).to_have_count(3)
+    page.get_by_label("Y axis").select_option("Duration")
+    page.get_by_role("button", name="Update plot").click()
+    expect(page.get_by_role("img", name="Duration (s) against n")).to_be_visible()
+    expect(first).to_have_text("20")
+    page.get_by_role("link", name="Next page").click()
+    expect(page.locator("#table tbody tr")).to_have_count(5)
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download CSV").click()
+    assert len(download.value.path().read_text().splitlines()) == 31
+    page.get_by_label("Task number").fill("12")
+    page.get_by_role("button", name="Open").click()
+    expect(page.locator("#stdout")).to_contain_text("fitting secant")
+    page.get_by_role("link", name="Jobs", exact=True).click()
+    page.get_by_role("link", name="strike-95").click()
+    page.get_by_role("link", name="s0123456789", exact=True).click()
+    expect(page.get_by_role("img", name="against strike")).to_be_visible()
+
+
+def live_log(page, hub):
+    """Follows the output of a running task, which produces no events."""
+    counter = {"argv": ["sh", "-c", "n=0; while sleep 0.2; do n=$((n + 1)); echo line $n; done"]}
+    job = hub.submit("counter", "command", counter, requirements={"mem_bytes_min": 64 << 20}, priority=9)
+    log_in(page, hub.urls[0], hub.client_key)
+    page.goto(f"{hub.urls[0]}/jobs/{job}")
+    log = page.locator("#stdout pre")
+    expect(log).to_contain_text("line 1")
+    expect(log).to_contain_text(f"line {len(log.inner_text().splitlines()) + 5}")
+    cancel(page, "seen enough")
 
 
 def upload(page, hub):

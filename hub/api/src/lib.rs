@@ -53,6 +53,7 @@ pub mod shard;
 pub mod submit;
 pub mod sweep;
 pub mod task;
+pub mod task_csv;
 pub mod task_log;
 pub mod text;
 pub mod verification;

@@ -2,6 +2,7 @@
 
 use forge_event::Credits;
 use serde_json::Value;
+use std::borrow::Cow;
 
 pub use forge_adapters::results::format::{counted, grouped, rounded, rounded_to};
 
@@ -112,6 +113,15 @@ pub fn value(value: &Value) -> String {
         Value::Object(fields) => {
             fields.iter().map(|(name, item)| format!("{name} {}", self::value(item))).collect::<Vec<_>>().join(", ")
         }
+    }
+}
+
+/// Shell-quotes `word` if necessary.
+pub fn shell_word(word: &str) -> Cow<'_, str> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);
+    match !word.is_empty() && word.chars().all(plain) {
+        true => word.into(),
+        false => format!("'{}'", word.replace('\'', r"'\''")).into(),
     }
 }
 

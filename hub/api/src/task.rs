@@ -264,10 +264,14 @@ pub struct TaskSummary {
     pub complete: bool,
 }
 
+/// Maximum number of tasks that one request looks at. A larger job can be sorted only by `task` and `finished`.
+pub const SCAN_TASKS_MAX: u64 = 1_000_000;
+
 /// The columns that every job's tasks can be sorted by. The others are written `params.NAME` and `fields.NAME`.
-pub const SORT_COLUMNS: [&str; 12] = [
+pub const SORT_COLUMNS: [&str; 13] = [
     "task",
     "finished",
+    "random",
     "state",
     "cause",
     "exit_code",

@@ -15,6 +15,8 @@ use std::borrow::{Borrow, Cow};
 use std::io::{ErrorKind, IsTerminal, Write};
 use tokio::signal::unix::{SignalKind, signal};
 
+pub use forge_api::readable::shell_word;
+
 /// The output format selected with `-o`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum Format {
@@ -158,15 +160,6 @@ pub fn hint(format: Format, text: &str) {
 pub fn next_steps(format: Format, commands: &[String]) {
     if format.is_table() {
         err(&format!(" Next:  {}", commands.join("\n        ")));
-    }
-}
-
-/// Shell-quotes `word` if necessary.
-pub fn shell_word(word: &str) -> Cow<'_, str> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);
-    match !word.is_empty() && word.chars().all(plain) {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', r"'\''")).into(),
     }
 }
 

@@ -1,6 +1,6 @@
 // Live updates and file uploads. Pages work without this script, but must then be reloaded by hand.
 
-const RETRY_MS = 2000, TIMEOUT_MS = 15000;
+const RETRY_MS = 2000, POLL_MS = 1500, TIMEOUT_MS = 15000;
 
 let stream, isBusy = false;
 
@@ -67,6 +67,9 @@ function listen() {
     if (stream.readyState === EventSource.CLOSED) setTimeout(listen, RETRY_MS);
   };
 }
+
+// What a running task prints produces no event, so a page that shows it asks again.
+setInterval(() => !document.hidden && document.querySelector("[data-live] [data-poll]") && refresh(), POLL_MS);
 
 // Tell the hub the viewer's time zone, and refresh this page if it shows timestamps.
 const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;

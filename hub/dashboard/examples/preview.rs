@@ -34,6 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node {
         api: Router::new().fallback(forward).with_state(hub),
         copy_context: |_, _| (),
+        renew_deadline: |_| (),
         applied,
         progress: watch::channel(()).1,
         now: Box::new(|| Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64))),

@@ -50,6 +50,11 @@ impl Api {
         (self.node.now)()
     }
 
+    /// Restarts the time limit of its requests, for a download that outlasts the request that started it.
+    pub fn renew_deadline(&mut self) {
+        (self.node.renew_deadline)(&mut self.context);
+    }
+
     /// Acquires a permit to scan a large array. To avoid deadlock, never call this while holding another permit.
     ///
     /// # Errors

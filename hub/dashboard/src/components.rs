@@ -2,7 +2,7 @@
 
 use crate::session::Session;
 use forge_api::job::Job;
-use forge_api::readable::{counted, grouped};
+use forge_api::readable::{about, counted, grouped};
 use forge_event::Scope;
 use maud::{Markup, Render, html};
 
@@ -49,6 +49,33 @@ pub fn inline_code(text: &str) -> Markup {
 /// Returns the job's name, or its ID if it has none.
 pub fn name_of(job: &Job) -> &str {
     job.name.as_deref().unwrap_or(&job.id)
+}
+
+/// Renders whichever applies of the job's error, result, waiting reason and progress.
+pub fn job_summary(job: &Job) -> Markup {
+    html! {
+        @if let Some(error) = &job.error {
+            span class="clamp" title=(error.detail) { (sentence(&error.detail)) }
+        } @else if let Some(result) = &job.result {
+            @if let Some(summary) = &result.summary { strong { (summary) } }
+        } @else if let Some(reason) = &job.waiting_reason {
+            (sentence(&reason.text))
+        } @else if !job.state.is_final() {
+            (progress_bar(job))
+            @if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
+                (grouped(tasks.succeeded + tasks.failed)) " of " (counted(tasks.total, "task"))
+                @if tasks.failed > 0 { ", " (grouped(tasks.failed)) " failed" }
+            } @else {
+                (job.progress.percent) "%"
+            }
+            @if let Some(ms) = job.progress.remaining_ms { ", ETA " (about(ms)) }
+        }
+    }
+}
+
+/// Returns what users call the job's units of work: `task` or `shard`.
+pub fn unit_of(job: &Job) -> &'static str {
+    if job.tasks.is_some() { "task" } else { "shard" }
 }
 
 pub fn progress_bar(job: &Job) -> Markup {

@@ -6,6 +6,8 @@ use axum::extract::{FromRequest, Request};
 use forge_api::{Code, Problem};
 
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The unit of the fields for memory and scratch space.
+pub const GIB: f64 = (1u64 << 30) as f64;
 
 /// The names and values of a URL-encoded form, in order.
 #[derive(Default)]
@@ -20,6 +22,11 @@ impl Form {
     /// Returns the trimmed value of a field, or an empty string.
     pub fn get(&self, name: &str) -> &str {
         self.find(name).unwrap_or_default()
+    }
+
+    /// Returns the number of bytes in a field whose unit is GiB, unless it is not a number.
+    pub fn gib(&self, name: &str) -> Option<u64> {
+        self.get(name).parse().ok().map(|gib: f64| (gib * GIB).ceil() as u64)
     }
 
     /// Returns the value of a field, unless it is missing or blank.

@@ -14,6 +14,7 @@ mod layout;
 mod live;
 mod login;
 mod pages;
+mod result_table;
 mod security;
 mod session;
 mod spec_form;
@@ -42,6 +43,8 @@ pub struct Node {
     pub api: Router,
     /// Copies the node's per-request context from a page request to the API requests made on its behalf.
     pub copy_context: fn(&Extensions, &mut Extensions),
+    /// Gives such a context the deadline of a new request.
+    pub renew_deadline: fn(&mut Extensions),
     /// Index of the last event that the node has applied.
     pub applied: watch::Receiver<EventIndex>,
     /// Changes when running shards make progress, which produces no event.
@@ -85,6 +88,7 @@ impl Deref for Site {
 /// let dashboard = forge_dashboard::routes(Node {
 ///     api: api.clone(),
 ///     copy_context: |_, _| (),
+///     renew_deadline: |_| (),
 ///     applied,
 ///     progress: tokio::sync::watch::channel(()).1,
 ///     now: Box::new(|| Timestamp(0)),
@@ -117,6 +121,13 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}/shards", get(pages::shard_list::show))
         .route("/jobs/{id}/shards/{number}", get(pages::shard::show))
         .route("/jobs/{id}/images/{section}/{panel}", get(pages::result::image))
+        .route("/jobs/{id}/tasks", get(pages::command::task::find))
+        .route("/jobs/{id}/tasks.csv", get(pages::command::tasks::csv))
+        .route("/jobs/{id}/tasks/{number}", get(pages::command::task::show))
+        .route("/jobs/{id}/tasks/{number}/file", get(pages::command::task::file))
+        .route("/jobs/{id}/tasks/{number}/logs/{stream}", get(pages::command::logs::download))
+        .route("/sweeps/{id}", get(pages::sweep::show))
+        .route("/sweeps/{id}/jobs.csv", get(pages::sweep::csv))
         .route("/files", post(pages::files::upload))
         .route("/files/{digest}", get(pages::files::blob))
         .route("/agents", get(pages::agents::show))

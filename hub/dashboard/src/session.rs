@@ -7,7 +7,7 @@ use crate::security::{PageError, PageResult};
 use crate::time_travel::{self, PointInTime};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::cluster::Version;
 use forge_api::job::Job;
@@ -89,7 +89,8 @@ impl FromRequestParts<Arc<Site>> for Session {
             Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
             None => None,
         };
-        let chosen = job.as_ref().map(|job| job.project.as_str());
+        let of_sweep = project_of_sweep(&parts.uri);
+        let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_sweep.as_deref());
         let chosen = chosen.or(cookie(&parts.headers, &names.project)).or(key.project.as_deref());
         let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
         // The selected project may be beyond the first page of the list.
@@ -151,6 +152,12 @@ impl FromRequestParts<Arc<Site>> for Session {
 /// Returns the job that a page or form is about.
 fn job_of_page(path: &str) -> Option<JobId> {
     path.strip_prefix("/jobs/")?.split('/').next()?.parse().ok()
+}
+
+/// Returns the project that the URL of a sweep names. A sweep's ID is unique only within its project.
+fn project_of_sweep(uri: &Uri) -> Option<String> {
+    let query = uri.query().filter(|_| uri.path().starts_with("/sweeps/"))?;
+    form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "project").map(|(_, id)| id.into_owned())
 }
 
 /// Cookie names for one cluster. They include its ID because browsers share cookies across all ports of a host.

@@ -108,11 +108,27 @@ pub fn input_text(value: &Value) -> String {
         },
         // An empty list differs from a missing one: a missing `audio` means all tracks.
         Value::Array(items) if items.is_empty() => "[]".into(),
-        Value::Array(items) if items.iter().all(|item| !item.is_array() && !item.is_object()) => {
+        Value::Array(items) if items.iter().all(is_plain) => {
             items.iter().map(input_text).collect::<Vec<_>>().join(", ")
         }
         other => other.to_string(),
     }
+}
+
+/// Returns whether a value reads back unchanged from a comma-separated list.
+fn is_plain(item: &Value) -> bool {
+    let is_special = |c: char| c == ',' || c.is_control();
+    match item {
+        Value::String(text) => {
+            !(text.is_empty() || text.trim() != text || text.starts_with('[') || text.contains(is_special))
+        }
+        other => !other.is_array() && !other.is_object(),
+    }
+}
+
+/// Returns whether a field is a list of arbitrary text, whose items must not be mistaken for numbers.
+pub fn is_text_list(field: &Field) -> bool {
+    matches!(&field.value, Type::List(items, _) if matches!(**items, Type::String | Type::Formatted(_)))
 }
 
 /// Builds a spec from a submitted form, omitting blank fields.
@@ -127,7 +143,8 @@ pub fn parse(kind: &'static Kind, form: &Form) -> Value {
     for FormField { pointer, field, .. } in fields(kind, &spec) {
         let Some(text) = form.non_empty(&pointer) else { continue };
         let value = match (&field.value, arguments::value(&text)) {
-            (Type::String | Type::Enum(_) | Type::Blob, _) => text.into(),
+            (Type::String | Type::Formatted(_) | Type::Enum(_) | Type::Blob, _) => text.into(),
+            _ if is_text_list(field) && !text.starts_with('[') => text.split(',').map(str::trim).collect(),
             (Type::List(..), item) if !item.is_array() => vec![item].into(),
             (_, value) => value,
         };
@@ -180,6 +197,15 @@ mod tests {
                 }
                 assert_eq!(round_trip(kind, example), expected, "{}", kind.name);
             }
+        }
+    }
+
+    #[test]
+    fn arguments_of_a_command_are_preserved() {
+        for argv in
+            [json!(["sleep", "5"]), json!(["true"]), json!(["[", "a", "]"]), json!(["sh", "-c", "echo a,b\n", "", " "])]
+        {
+            assert_eq!(round_trip(kind("command"), &json!({"argv": argv}))["argv"], argv);
         }
     }
 

@@ -79,6 +79,13 @@ impl RequestKind {
 #[derive(Clone, Copy)]
 pub struct Deadline(pub Instant);
 
+impl Deadline {
+    /// Returns the deadline of an ordinary request that starts now.
+    pub fn of_short_request() -> Deadline {
+        Deadline(Instant::now() + SHORT_TIMEOUT)
+    }
+}
+
 /// Details about the caller, filled in by the handler and read by the middleware afterwards.
 #[derive(Clone, Default)]
 pub struct Caller(Arc<Mutex<CallerState>>);

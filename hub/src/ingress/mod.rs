@@ -141,6 +141,9 @@ fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
                 to.insert(*deadline);
             }
         },
+        renew_deadline: |context| {
+            context.insert(middleware::Deadline::of_short_request());
+        },
         applied: hub.applied(),
         progress: hub.progress().subscribe(),
         login_links: state.login_links.clone(),

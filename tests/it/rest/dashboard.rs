@@ -12,19 +12,19 @@ const CLIENT: [&str; 4] = ["jobs:read", "jobs:write", "blobs", "ledger:read"];
 const PAGES_MAX: usize = 200;
 
 /// A logged-in browser session.
-struct Browser {
+pub struct Browser {
     client: Client,
     cookie: String,
 }
 
-struct Page {
-    status: u16,
-    text: String,
-    location: String,
+pub struct Page {
+    pub status: u16,
+    pub text: String,
+    pub location: String,
 }
 
 impl Browser {
-    async fn log_in(client: &Client) -> Browser {
+    pub async fn log_in(client: &Client) -> Browser {
         let (url, form) = (format!("{}/login", client.url), format!("key={}&next=jobs", client.key));
         let response = client.send_as_browser(Method::POST, &url, &[("sec-fetch-site", "same-origin")], &form).await;
         assert_eq!(
@@ -45,7 +45,7 @@ impl Browser {
         Browser { cookie: format!("{}; {name}={project}", self.cookie), ..self }
     }
 
-    async fn send(&self, method: Method, path: &str, headers: &[(&str, &str)], form: &str) -> Page {
+    pub async fn send(&self, method: Method, path: &str, headers: &[(&str, &str)], form: &str) -> Page {
         let own = [("cookie", &*self.cookie), ("accept", "text/html")];
         let headers: Vec<(&str, &str)> = headers.iter().copied().chain(own).collect();
         let response = self.client.send_as_browser(method, &format!("{}{path}", self.client.url), &headers, form).await;
@@ -57,13 +57,19 @@ impl Browser {
         Page { status, text: String::from_utf8_lossy(&bytes).into_owned(), location }
     }
 
-    async fn get(&self, path: &str) -> Page {
+    /// Returns the response to a download.
+    pub async fn fetch(&self, path: &str) -> reqwest::Response {
+        let url = format!("{}{path}", self.client.url);
+        self.client.send_as_browser(Method::GET, &url, &[("cookie", &*self.cookie)], "").await
+    }
+
+    pub async fn get(&self, path: &str) -> Page {
         self.send(Method::GET, path, &[], "").await
     }
 }
 
 /// Returns every value of an HTML attribute in a page.
-fn values(page: &str, attribute: &str) -> Vec<String> {
+pub fn values(page: &str, attribute: &str) -> Vec<String> {
     let start = format!(" {attribute}=\"");
     let starts = page.split(&start).skip(1);
     starts.filter_map(|rest| rest.split('"').next()).map(|value| value.replace("&amp;", "&")).collect()

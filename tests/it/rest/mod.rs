@@ -10,6 +10,7 @@ mod bodies;
 mod consent;
 mod consistency;
 mod dashboard;
+mod dashboard_tasks;
 mod deletion;
 mod dependencies;
 mod failures;

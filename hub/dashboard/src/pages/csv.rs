@@ -5,8 +5,6 @@ use crate::api::with_query;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use axum::http::{HeaderValue, header};
-use axum::response::IntoResponse;
 use forge_api::csv::{JOB_HEADING, job_row};
 use forge_api::job::Job;
 use forge_api::page;
@@ -29,9 +27,5 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             None => break,
         }
     }
-    let mut response = text.into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/csv; charset=utf-8"));
-    headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment; filename=\"jobs.csv\""));
-    Ok(response)
+    Ok(super::files::csv("jobs.csv", text.into()))
 }

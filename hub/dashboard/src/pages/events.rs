@@ -4,7 +4,7 @@ use crate::components::{self, capitalize, label};
 use crate::session::Session;
 use forge_api::event::{CloudEvent, EventData};
 use forge_api::readable::{counted, credits, grouped, value};
-use forge_event::{AbandonReason, Role, Runs, TrustReason};
+use forge_event::{AbandonReason, Role, Runs, ShardReportedFailed as Failed, TrustReason};
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -50,6 +50,13 @@ pub fn describe(event: &CloudEvent) -> String {
 fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {
+        JobSubmitted { kind, pending: Some(pending), .. } => {
+            format!("Job submitted ({kind}) to retry {}", counted(pending.count(), "task"))
+        }
+        JobSubmitted { kind, after, .. } if !after.is_empty() => {
+            format!("Job submitted ({kind}) to run after {}", counted(after.len() as u64, "other job"))
+        }
+        JobInputsListed { digests, .. } => format!("{} recorded", counted(digests.len() as u64, "input file")),
         JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
         JobAdmitted { reserved, .. } => format!("Admitted; {} credits reserved", credits(&reserved)),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
@@ -73,6 +80,9 @@ fn details(data: EventData) -> Option<String> {
         AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
         AgentReadmitted { agent } => format!("Agent {agent} readmitted to the job"),
         ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
+        ShardReportedFailed { shards, agent, code, .. } if code == Failed::NOT_STARTED_IN_TIME => {
+            format!("{} handed back by {agent}, which had no free core", shard_list(&shards))
+        }
         ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),
         ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),
         ShardResumed { shard, agent, .. } => format!("Shard {shard} resumed from a checkpoint on {agent}"),

@@ -7,7 +7,7 @@ use crate::session::Session;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
-use axum::response::{IntoResponse, Redirect};
+use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::file::{InputFile, content_disposition};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
@@ -98,6 +98,17 @@ pub fn inputs(job: &Job) -> Markup {
             }
         }
     }
+}
+
+/// Returns a response that the browser saves as the file `name`.
+pub fn attachment(name: &str, media_type: &'static str, body: Body) -> Response {
+    let mut response = ([(header::CONTENT_TYPE, media_type)], body).into_response();
+    attach(response.headers_mut(), name);
+    response
+}
+
+pub fn csv(name: &str, body: Body) -> Response {
+    attachment(name, "text/csv; charset=utf-8", body)
 }
 
 fn attach(headers: &mut HeaderMap, name: &str) {

@@ -1,17 +1,19 @@
 //! The job page: progress, result, scheduling, cost, verification and events.
 
+use super::command::{self, Command};
 use super::result::ResultView;
-use super::{convergence, events, explanation, timeline};
+use super::{convergence, dependencies, events, explanation, sweep, timeline};
 use crate::api::with_query;
 use crate::components::{
-    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status,
+    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
 };
 use crate::form::Form;
 use crate::layout::{self, Page};
+use crate::result_table::View;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
@@ -23,7 +25,7 @@ use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, gr
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
-use forge_event::Scope;
+use forge_event::{Digest, Scope};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -31,47 +33,69 @@ use tokio::time::timeout;
 
 const EVENTS_MAX: &str = "12";
 /// The events to list: those about the whole job, and failures.
-const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,lease.*,result.rejected,\
-    agent.proven_wrong,spot_check.abandoned,stages.compared,credit.held,credit.released,credit.refunded";
+const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
+    result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared,credit.refunded";
+/// These are listed too, except for a command, which holds and releases credits all the time.
+const ESCROW_EVENT_TYPES: &str = "credit.held,credit.released";
 /// Time limit for each optional section that scans the job's history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
+pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
+    view.path = format!("/jobs/{id}");
     let (is_final, request) = (job.state.is_final(), request_of(&job));
     let explanation: Option<Explanation> = match job.state {
         JobState::Succeeded | JobState::Cancelled => None,
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
-    let query = [("type", EVENT_TYPES), ("order", "desc"), ("limit", EVENTS_MAX)];
+    let types = if job.tasks.is_some() { EVENT_TYPES.into() } else { format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}") };
+    let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
     let events = session.api.get::<page::Page<CloudEvent>>(with_query(&format!("/v1/jobs/{id}/events"), query));
     let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
-    let result = ResultView::load(&session, &job).await?;
+    let dependencies = dependencies::section(&session, &job).await?;
+    let command = Command::load(&session, &job).await;
+    // A command's result is the table of its tasks.
+    let (result, tasks) = match &command {
+        Some(command) => (ResultView::default(), command.tasks(&session, &view).await),
+        None => (ResultView::load(&session, &job).await?, html! {}),
+    };
+    let error = job.error.as_ref().filter(|_| !command.as_ref().is_some_and(Command::explains_error));
+    let scheduling = explanation.as_ref().filter(|_| !is_final).map(explanation::section).unwrap_or_default();
+    // The reason why no task is running must not be hidden below their table.
+    let is_stalled = job.tasks.is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
     let details = html! {
         (status(job.state.name()))
         span class="id" { (job.id) }
         span { "Submitted " (session.clock.minutes(&job.created_at)) }
+        @if let Some(sweep) = sweep::link_from(&session, &job) { span { (sweep) } }
     };
     let actions = if session.may_change(Scope::JobsWrite) {
-        actions(&job)
+        actions(&job, command.as_ref())
     } else {
         html! {}
     };
     let main = html! {
         (page_header(name_of(&job), Some(details), actions))
-        @if !is_final { (progress(&session, &job)) }
-        @if let Some(error) = &job.error { (failure(&job, error, explanation.as_ref())) }
+        @if let Some(command) = &command {
+            (command.line())
+            (command.progress(&view, duration(&session, &job)))
+        } @else if !is_final && job.waiting_for.is_empty() {
+            (progress(&session, &job))
+        }
+        @if let Some(error) = error { (failure(&job, error, explanation.as_ref())) }
+        @if !is_final || job.progress.planned == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)
+        @if is_stalled { (scheduling) }
+        (tasks)
         div class="with-sidebar" {
             div {
                 (result.sections)
                 @if let Some(convergence) = convergence { section #convergence { (convergence) } }
-                @if let Some(explanation) = explanation.as_ref().filter(|_| !is_final) {
-                    (explanation::section(explanation))
-                }
+                @if !is_stalled { (scheduling) }
+                @if is_final && job.progress.planned > 0 { (dependencies) }
                 @if let Some(timeline) = timeline { (timeline) }
                 section #events {
                     div class="row between" {
@@ -86,11 +110,13 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             div {
                 (result.sidebar)
                 (super::files::inputs(&job))
-                (parameters(&job, &request))
-                @if let Some(resources) = job.shard_resources { (shard_resources(resources)) }
+                (parameters(&job, &request, command.as_ref()))
+                @if let Some(resources) = job.shard_resources { (shard_resources(&job, resources)) }
                 (usage(&session, &job, &request))
-                (verification(&job))
-                @if let Some(result) = &job.result { (download(&job, result)) }
+                @if command.is_none() {
+                    (verification(&job))
+                    @if let Some(result) = &job.result { (download(&job, result)) }
+                }
             }
         }
     };
@@ -119,7 +145,7 @@ pub fn label_links(job: &Job) -> Markup {
     }
 }
 
-fn actions(job: &Job) -> Markup {
+fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
     let url = |verb: &str| format!("/jobs/{}/{verb}", job.id);
     let button = |verb: &str, class: &str| {
         html! { form method="post" action=(url(verb)) { button class=(class) { (label(verb)) } } }
@@ -132,7 +158,9 @@ fn actions(job: &Job) -> Markup {
         }
         @if job.state.is_final() {
             a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" }
-            @if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
+            @if let Some(menu) = command.and_then(Command::retry_menu) {
+                (menu)
+            } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
                 (button("retry", "primary"))
             }
             (confirmation("Delete", "danger", &url("delete"), html! {
@@ -142,7 +170,8 @@ fn actions(job: &Job) -> Markup {
         } @else {
             (confirmation("Cancel", "danger", &url("cancel"), html! {
                 p {
-                    @if job.progress.running > 0 { "This stops " (counted(job.progress.running, "running shard")) ". " }
+                    @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
+                    @if command.is_some() { "The results of finished tasks are kept. " }
                     (credits(&job.credits.escrow)) " reserved credits will be released. The "
                     (credits(&job.credits.spent)) " already spent are not refunded."
                 }
@@ -186,15 +215,19 @@ fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Ma
                 h2 { "Error: " code { (error.code) } }
                 p { (sentence(&error.detail)) }
             }
-            p class="muted" { "The project is not charged for unfinished shards." }
+            @if job.tasks.is_none() { p class="muted" { "The project is not charged for unfinished shards." } }
             @if let Some(explanation) = explanation { (explanation::last_failure(explanation)) }
         }
     }
 }
 
 /// Renders the submitted request, omitting unset fields.
-fn parameters(job: &Job, request: &JobRequest) -> Markup {
-    let mut rows = add_fields(Properties::new().add("kind", &job.kind), "", &request.spec, 1);
+fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) -> Markup {
+    let kind = Properties::new().add("kind", &job.kind);
+    let mut rows = match command {
+        Some(command) => command.add_settings(kind),
+        None => add_fields(kind, "", &request.spec, 1),
+    };
     let mut requirements = request.requirements.clone().unwrap_or_default();
     let size = |bytes: &mut Option<u64>| bytes.take().filter(|bytes| *bytes > 0).map(binary_bytes);
     rows = rows
@@ -207,7 +240,7 @@ fn parameters(job: &Job, request: &JobRequest) -> Markup {
     }
     rows.add_if_some("labels", (!job.labels.is_empty()).then(|| label_links(job)))
         .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| link(&format!("/jobs/{id}"), id)))
-        .section("parameters", "Parameters")
+        .section("parameters", if command.is_some() { "Settings" } else { "Parameters" })
 }
 
 /// Adds a row for each non-empty field of an object, and flattens nested objects up to `depth` levels.
@@ -222,14 +255,14 @@ fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Prop
     })
 }
 
-fn shard_resources(Resources { cpus, mem_bytes, gpus, scratch_bytes }: Resources) -> Markup {
+fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }: Resources) -> Markup {
     let size = |bytes: u64| (bytes > 0).then(|| binary_bytes(bytes));
     Properties::new()
         .add("Cores", cpus)
         .add_if_some("Memory", size(mem_bytes))
         .add_if_some("GPUs", (gpus > 0).then_some(gpus))
         .add_if_some("Scratch space", size(scratch_bytes))
-        .section("resources", "Resources per shard")
+        .section("resources", &format!("Resources per {}", unit_of(job)))
 }
 
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
@@ -298,7 +331,9 @@ pub async fn resume(session: Session, Path(id): Path<String>) -> PageResult {
 }
 
 /// Resubmits the job and redirects to the new one. The idempotency key makes a double click harmless.
-pub async fn retry(session: Session, Path(id): Path<String>) -> PageResult {
-    let job: Job = session.api.post(format!("/v1/jobs/{id}/retry"), &json!({}), Some(&format!("retry-{id}"))).await?;
+pub async fn retry(session: Session, Path(id): Path<String>, form: Form) -> PageResult {
+    let request = json!(command::retry::request(&form)?);
+    let key = format!("retry-{id}-{}", Digest::of(request.to_string().as_bytes()).hex());
+    let job: Job = session.api.post(format!("/v1/jobs/{id}/retry"), &request, Some(&key)).await?;
     Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response())
 }

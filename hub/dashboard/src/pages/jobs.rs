@@ -3,9 +3,7 @@
 use super::job::{duration, label_links};
 use crate::api::with_query;
 use crate::clock::Clock;
-use crate::components::{
-    self, cli_options, empty_state, link, name_of, page_header, pagination, progress_bar, sentence, status,
-};
+use crate::components::{self, cli_options, empty_state, job_summary, link, name_of, page_header, pagination, status};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -14,7 +12,7 @@ use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::page;
-use forge_api::readable::{about, counted, credits, grouped};
+use forge_api::readable::{counted, credits, grouped};
 use forge_event::{JobId, Scope, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -228,28 +226,12 @@ fn row(session: &Session, job: &Job) -> Markup {
             th scope="row" { a href={ "/jobs/" (job.id) } { (name_of(job)) } }
             td class="id muted hide-sm" { (job.id) }
             td { (status(job.state.name())) }
-            td class="wrap" { (summary(job)) small class="show-sm" { (spent) " credits, " (submitted) } }
+            td class="wrap" { (job_summary(job)) small class="show-sm" { (spent) " credits, " (submitted) } }
             td class="hide-sm" { (job.kind) }
             td class="hide-md" { (label_links(job)) }
             td class="num hide-sm" { (duration(session, job)) }
             td class="num hide-sm" { (spent) }
             td class="num hide-sm" { (submitted) }
-        }
-    }
-}
-
-/// Renders whichever applies of the job's error, result, waiting reason and progress.
-fn summary(job: &Job) -> Markup {
-    html! {
-        @if let Some(error) = &job.error {
-            span class="clamp" title=(error.detail) { (sentence(&error.detail)) }
-        } @else if let Some(result) = &job.result {
-            @if let Some(summary) = &result.summary { strong { (summary) } }
-        } @else if let Some(reason) = &job.waiting_reason {
-            (sentence(&reason.text))
-        } @else if !job.state.is_final() {
-            (progress_bar(job)) (job.progress.percent) "%"
-            @if let Some(ms) = job.progress.remaining_ms { ", ETA " (about(ms)) }
         }
     }
 }

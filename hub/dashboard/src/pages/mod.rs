@@ -3,8 +3,10 @@
 pub mod agent;
 pub mod agents;
 pub mod cluster;
+pub mod command;
 pub mod convergence;
 pub mod csv;
+pub mod dependencies;
 pub mod diff;
 pub mod events;
 pub mod explanation;
@@ -20,4 +22,5 @@ pub mod providers;
 pub mod result;
 pub mod shard;
 pub mod shard_list;
+pub mod sweep;
 pub mod timeline;

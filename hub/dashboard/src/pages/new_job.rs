@@ -3,7 +3,7 @@
 use super::job::request_of;
 use crate::api::with_query;
 use crate::components::{MISSING, Properties, inline_code, page_header, sentence};
-use crate::form::Form;
+use crate::form::{Form, GIB};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -11,20 +11,19 @@ use crate::spec_form::{self, FormField, KINDS, input_text, selected_variants};
 use axum::extract::Query;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
+use forge_adapters::command;
 use forge_adapters::fields::{Kind, Presence, Type, Variant};
 use forge_api::change::TRACEPARENT;
+use forge_api::dependency::DependencyRequest;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::{grouped, span};
 use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
-use forge_api::{Code, Problem, text};
+use forge_api::{Code, Problem, sweep, text};
 use forge_event::{Digest, JobId};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
-
-/// The unit of the memory and scratch space fields.
-const GIB: f64 = (1u64 << 30) as f64;
 
 /// Options of the verification menu: the JSON value of `verify`, and its label.
 const VERIFY_OPTIONS: [(&str, &str); 5] = [
@@ -58,6 +57,11 @@ struct Draft {
 }
 
 impl Draft {
+    /// Returns whether the job runs the user's own program, whose results are not verified and have no cost model.
+    fn is_command(&self) -> bool {
+        self.request.kind == command::KIND
+    }
+
     /// Returns the validation error at or below a JSON pointer into the request.
     fn error(&self, pointer: &str) -> Option<&str> {
         let mut errors = self.problem.iter().flat_map(|problem| &problem.errors);
@@ -84,8 +88,11 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         {
             request.spec = follow_up.spec;
         }
-        // The new job is not part of the original's trace.
-        request.labels.get_or_insert_default().remove(TRACEPARENT);
+        // The new job is not part of the original's trace or sweep.
+        let is_inherited = |name: &str| {
+            [TRACEPARENT, sweep::LABEL, sweep::SIZE_LABEL].contains(&name) || name.starts_with(sweep::PARAMETER_PREFIX)
+        };
+        request.labels.get_or_insert_default().retain(|name, _| !is_inherited(name));
         request
     };
     Ok(page(&session, &Draft { request, ..Draft::default() }))
@@ -118,17 +125,22 @@ fn parse(form: &Form) -> JobRequest {
         (name.trim().into(), value.trim().into())
     });
     let (max_credits, deadline) = (form.non_empty("max_credits"), form.non_empty("deadline"));
-    let size = |name| form.get(name).parse().ok().map(|gib: f64| (gib * GIB).ceil() as u64);
+    let after = form.get("after").split(',').filter(|entry| !entry.trim().is_empty()).map(|entry| {
+        let (job, folder) =
+            entry.split_once('=').map_or((entry, None), |(job, folder)| (job, Some(folder.trim().into())));
+        DependencyRequest { job: job.trim().into(), folder }
+    });
     JobRequest {
         requirements: Some(RequirementsRequest {
             cpus: form.get("cpus").parse().ok(),
-            mem_bytes_min: size("mem_bytes_min"),
-            scratch_bytes_min: size("scratch_bytes_min"),
+            mem_bytes_min: form.gib("mem_bytes_min"),
+            scratch_bytes_min: form.gib("scratch_bytes_min"),
             ..base.requirements.clone().unwrap_or_default()
         }),
         spec: spec_form::parse(spec_form::kind(&base.kind), form),
         name: form.non_empty("name"),
         labels: Some(labels.collect()),
+        after: Some(after.collect::<Vec<_>>()).filter(|after| !after.is_empty()),
         priority: form.get("priority").parse().ok(),
         verify: parse_verify(form.get("verify")),
         limits: Some(LimitsRequest { max_credits, deadline, ..base.limits.clone().unwrap_or_default() }),
@@ -185,7 +197,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
             }
         }
     };
-    let command = format!("forge submit {} …", kind.name);
+    let command = if draft.is_command() { "forge run …".into() } else { format!("forge submit {} …", kind.name) };
     layout::page(session, Page { title: "New job", tab: "/jobs", command: &command, is_live: false, main })
 }
 
@@ -228,8 +240,9 @@ fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
         Type::Boolean => Some(&["false", "true"]),
         _ => None,
     };
+    let is_long = draft.is_command() && is_list && form_field.is_prominent;
     html! {
-        div {
+        div class=[is_long.then_some("full")] {
             label {
                 span { (field.name) @if !field.unit.is_empty() { span class="muted" { " (" (field.unit) ")" } } }
                 @if let Some(choices) = choices {
@@ -246,6 +259,7 @@ fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
                 }
                 (help(error, html! {
                     (inline_code(field.description))
+                    @if spec_form::is_text_list(field) { " Separate items with commas, or write a JSON array." }
                     @if is_blob { " " code { "forge blob put FILE" } " uploads a file and prints its digest." }
                 }))
             }
@@ -272,7 +286,12 @@ fn help(error: Option<&str>, text: Markup) -> Markup {
 
 /// Renders the fields that all kinds have in common.
 fn job_options(draft: &Draft) -> Markup {
-    let JobRequest { name, labels, priority, limits, verify, .. } = &draft.request;
+    let JobRequest { name, labels, priority, limits, verify, after, .. } = &draft.request;
+    let dependency = |DependencyRequest { job, folder }: &DependencyRequest| match folder {
+        Some(folder) if draft.is_command() && folder != job => format!("{job}={folder}"),
+        _ => job.clone(),
+    };
+    let after = after.as_ref().map(|after| after.iter().map(dependency).collect::<Vec<_>>().join(", "));
     let labels = labels.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ");
     let LimitsRequest { max_credits, deadline, .. } = limits.clone().unwrap_or_default();
     let inputs = [
@@ -285,6 +304,12 @@ fn job_options(draft: &Draft) -> Markup {
         ),
         ("/limits/max_credits", "Credit limit", max_credits, "The job fails if it would cost more."),
         ("/limits/deadline", "Deadline", deadline, "Time from submission, such as 300s or 2h."),
+        (
+            "/after",
+            "After",
+            after,
+            "Jobs that must succeed first, such as j12, j15. With j12=fits, a command finds that job’s files in fits.",
+        ),
     ];
     let priority = priority.unwrap_or(PRIORITY_DEFAULT);
     let is_open = verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|input| input.2.is_some());
@@ -304,7 +329,7 @@ fn job_options(draft: &Draft) -> Markup {
                     select name="priority" { @for level in 0..=9 { option selected[level == priority] { (level) } } }
                     small { "Each step doubles the job’s share of agents." }
                 }
-                label {
+                @if !draft.is_command() { label {
                     span { "Verification" }
                     select name="verify" {
                         @for (json, label) in VERIFY_OPTIONS {
@@ -315,7 +340,7 @@ fn job_options(draft: &Draft) -> Markup {
                         }
                     }
                     small { "How many results other agents recompute. Standard spot checks are free; higher levels cost extra." }
-                }
+                } }
             }
         }
     }
@@ -333,14 +358,18 @@ fn shard_resources(draft: &Draft) -> Markup {
     .map(|(name, label, step, value)| (name, label, step, value.filter(|value| *value > 0.0)));
     html! {
         details class="advanced" open[inputs.iter().any(|input| input.3.is_some())] {
-            summary { "Resources per shard" }
+            summary { "Resources per " @if draft.is_command() { "task" } @else { "shard" } }
             div class="fields" {
                 @for (name, label, step, value) in inputs {
                     label {
                         span { (label) }
                         input type="number" name=(name) value=[value.map(|value| value.to_string())] min="0" step=(step);
                         (help(draft.error(&format!("/requirements/{name}")), html! {
-                            "The kind’s own estimate applies if it is higher."
+                            @if draft.is_command() {
+                                "Reserved for each task."
+                            } @else {
+                                "The kind’s own estimate applies if it is higher."
+                            }
                         }))
                     }
                 }
@@ -352,11 +381,15 @@ fn shard_resources(draft: &Draft) -> Markup {
 fn estimate(plan: &Plan) -> Markup {
     let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
+    let is_metered = plan.credits.metered.is_some();
     let stats = Properties::new()
         .add("Cost", plan.credits.to_string())
-        .add("ETA", eta.unwrap_or(MISSING.into()))
-        .add("Shards", grouped(plan.shards.count))
-        .add("Time per shard", span((plan.shards.est_seconds.p50 * 1000.0) as u64))
+        .add_if_some("ETA", (!is_metered).then(|| eta.unwrap_or(MISSING.into())))
+        .add(if is_metered { "Tasks" } else { "Shards" }, grouped(plan.shards.count))
+        .add(
+            if is_metered { "Time limit" } else { "Time per shard" },
+            span((plan.shards.est_seconds.p50 * 1000.0) as u64),
+        )
         .add("Eligible agents", format!("{} ({} idle)", plan.capacity.matching_agents, plan.capacity.idle));
     html! {
         section #plan {
@@ -380,13 +413,14 @@ mod tests {
             ("/shards", "3"),
             ("labels", "team=ocean"),
             ("deadline", "2h"),
+            ("after", "j7, j9=fits"),
             ("cpus", "2"),
             ("mem_bytes_min", "1.5"),
         ]
         .map(|(name, value)| (name.into(), value.into()));
         let expected = json!({"kind": "null", "spec": {"shards": 3}, "labels": {"team": "ocean"},
             "requirements": {"regions": ["eu"], "cpus": 2, "mem_bytes_min": 1536 << 20},
-            "limits": {"deadline": "2h", "max_attempts": 2}});
+            "limits": {"deadline": "2h", "max_attempts": 2}, "after": [{"job": "j7"}, {"job": "j9", "folder": "fits"}]});
         assert_eq!(parse(&Form(fields.into())), serde_json::from_value(expected).expect("valid request"));
     }
 }

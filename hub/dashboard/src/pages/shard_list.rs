@@ -40,7 +40,12 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{path}"), query)).await?;
     let total = params.state.is_empty().then_some(job.progress.planned);
     let next_url = |token: &str| with_query(&path, [("state", &*params.state), ("page", token)]);
-    let details = html! { span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) } };
+    let details = html! {
+        span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }
+        @if job.tasks.is_some() {
+            span { "Each shard is a task. These are the scheduler’s states; the job’s page has the outcomes." }
+        }
+    };
     let main = html! {
         (page_header("Shards", Some(details), html! {}))
         nav class="tabs" aria-label="States" {

@@ -2,13 +2,13 @@
 
 use super::shard::{format_seconds, outcome};
 use crate::charts::{Stretch, lane};
-use crate::components::{Properties, id_link};
+use crate::components::{Properties, id_link, label, unit_of};
 use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
 use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::{Problem, page, text};
-use forge_event::Timestamp;
+use forge_event::{ShardReportedFailed, Timestamp};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let mut agents: Vec<_> = by_agent.into_iter().collect();
     agents.sort_by_key(|(_, attempts)| Reverse((lost_count(attempts) > 0, attempts.len())));
     let stats = Properties::new()
-        .add("Shard latency (p50)", format_seconds(median_seconds(&attempts)))
+        .add(format!("{} latency (p50)", label(unit_of(job))), format_seconds(median_seconds(&attempts)))
         .add("Agents", agents.len())
         .add("Lost attempts", lost_count(&attempts));
     let time = |ms: u64| session.clock.seconds(&Timestamp(ms).to_string());
@@ -53,10 +53,10 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
             (stats.stats())
             p class="muted legend" {
                 span class="key f" { "Work" } " "
-                span class="key f-spot-check" { "Spot check" } " "
+                @if job.tasks.is_none() { span class="key f-spot-check" { "Spot check" } " " }
                 span class="key f-bad" { "Lost" }
                 @if (shards.len() as u64) < job.progress.planned {
-                    " Showing the latest " (counted(shards.len() as u64, "shard")) "."
+                    " Showing the latest " (counted(shards.len() as u64, unit_of(job))) "."
                 }
                 @if agents.len() > AGENTS_MAX { " Showing " (AGENTS_MAX) " of " (agents.len()) " agents." }
             }
@@ -107,12 +107,13 @@ fn epoch_ms(time: &str) -> u64 {
     text::time(time).map_or(0, |time| time.0)
 }
 
-/// Returns whether the shard had to run again. A lease that was revoked because another attempt won does not count.
+/// Returns whether the shard had to run again. A lease that was revoked because another attempt won does not count, nor
+/// does one that was handed back before it started.
 fn is_lost(attempt: &Attempt) -> bool {
     match attempt.outcome {
         None | Some(AttemptOutcome::Accepted) => false,
         Some(AttemptOutcome::Revoked) => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "proven_wrong")),
-        Some(_) => true,
+        Some(_) => attempt.reason.as_deref() != Some(ShardReportedFailed::NOT_STARTED_IN_TIME),
     }
 }
 

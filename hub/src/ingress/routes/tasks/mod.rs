@@ -27,7 +27,7 @@ use table::TaskTable;
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "jobs",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
-        ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `state`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
+        ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `random` (a fixed order whose first pages are a fair sample), `state`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
         PageParams),
     responses((status = 200, body = Page<Task>)), security(("key" = ["jobs:read"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -2,11 +2,11 @@
 //!
 //! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in memory.
 
-use super::table::{Entry, Rows, SCAN_TASKS_MAX, TaskTable};
+use super::table::{Entry, Rows, TaskTable};
 use crate::ingress::pagination::PageRequest;
 use forge_adapters::command::{Log, Outcome, number};
 use forge_api::page::Page;
-use forge_api::task::{Cause, SORT_COLUMNS, Task, TaskFailure, TaskState};
+use forge_api::task::{Cause, SCAN_TASKS_MAX, SORT_COLUMNS, Task, TaskFailure, TaskState};
 use forge_api::{Problem, fields};
 use forge_event::ShardIndex;
 use serde_json::Value;
@@ -101,6 +101,7 @@ impl Column {
                 Value::String(text) => Some(Key::text(text)),
                 other => Some(Key::text(&other.to_string())),
             }),
+            Column::Common("random") => Some(Key::Number(shuffled(entry.task))),
             Column::Common("state") => Some(Key::Number(rows.state(entry) as u64)),
             Column::Common("cause") => cause(entry).map(|cause| Key::text(cause.name())),
             Column::Common("agent") => rows.attempt(entry).map(|(agent, _)| Key::Number(agent.0)),
@@ -119,6 +120,14 @@ impl Column {
             }),
         })
     }
+}
+
+/// Returns a task's position in a fixed pseudorandom order (SplitMix64). Unlike every nth task, the first ones in this
+/// order cannot fall into step with an axis of the grid.
+fn shuffled(task: ShardIndex) -> u64 {
+    let mix = |bits: u64, shift: u32, factor: u64| (bits ^ (bits >> shift)).wrapping_mul(factor);
+    let state = (u64::from(task) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    mix(mix(mix(state, 30, 0xbf58_476d_1ce4_e5b9), 27, 0x94d0_49bb_1331_11eb), 31, 1)
 }
 
 fn cause(entry: &Entry) -> Option<Cause> {
@@ -247,6 +256,17 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_tasks_in_random_order_cover_both_axes_of_a_grid() {
+        let mut tasks: Vec<ShardIndex> = (0..10_000).collect();
+        tasks.sort_by_cached_key(|task| shuffled(*task));
+        for value in 0..10 {
+            let count = |axis: fn(u32) -> u32| tasks[..1000].iter().filter(|task| axis(**task) == value).count();
+            let counts = [count(|task| task / 1000), count(|task| task % 10)];
+            assert!(counts.iter().all(|count| (65..135).contains(count)), "value {value}: {counts:?}");
+        }
+    }
 
     #[test]
     fn numbers_keep_their_order_and_precede_text() {

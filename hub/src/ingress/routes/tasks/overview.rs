@@ -1,9 +1,9 @@
 //! The overview of a job's tasks: their counts, their failures and their columns.
 
-use super::table::{Entry, Rows, SCAN_TASKS_MAX};
+use super::table::{Entry, Rows};
 use forge_api::Problem;
 use forge_api::job::TaskProgress;
-use forge_api::task::{ColumnSource, FailureGroup, TaskColumn, TaskFailure, TaskSummary};
+use forge_api::task::{ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -19,9 +19,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-/// Maximum number of tasks that one request looks at.
-pub const SCAN_TASKS_MAX: u64 = 1_000_000;
-
 /// What the state knows about a job's tasks.
 pub struct TaskTable {
     pub id: JobId,

@@ -1,0 +1,86 @@
+//! A job's failed tasks, grouped by cause.
+
+use super::retry::Retry;
+use super::{logs, task};
+use crate::components::{link, sentence};
+use crate::result_table::View;
+use crate::session::Session;
+use forge_api::job::Job;
+use forge_api::readable::{counted, grouped};
+use forge_api::task::{Cause, FailureGroup, TaskSummary};
+use forge_event::Scope;
+use maud::{Markup, html};
+use std::cmp::Reverse;
+
+/// Maximum number of exit codes or signals that are listed for a cause, and of tasks for each of those.
+const GROUPS_MAX: usize = 4;
+const EXAMPLES_MAX: usize = 5;
+
+/// Renders each cause with its tasks, what helps against it, and the end of one task's stderr.
+pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Markup {
+    let of_cause = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
+    let count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
+    let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, of_cause(cause))).collect();
+    causes.retain(|(_, groups)| !groups.is_empty());
+    causes.sort_by_key(|(_, groups)| Reverse(count(groups)));
+    let may_retry = job.state.is_final() && session.may_change(Scope::JobsWrite);
+    let mut items = Vec::new();
+    for (cause, groups) in &causes {
+        let example = groups[0].tasks.first().filter(|_| matches!(cause, Cause::Exit | Cause::Signal));
+        let excerpt = match example {
+            Some(task) => logs::end_of_stderr(session, &job.id, *task).await.map(|text| (task, text)),
+            None => None,
+        };
+        items.push(html! {
+            li id={ "cause-" (cause.name()) } {
+                div {
+                    strong class="status error" { (task::cause_label(*cause)) } " "
+                    (link(&view.url(&[("state", ""), ("cause", cause.name())]), counted(count(groups), "task")))
+                    @for group in groups.iter().take(GROUPS_MAX) { (group_line(&job.id, group)) }
+                    @if groups.len() > GROUPS_MAX { p { (counted(count(&groups[GROUPS_MAX..]), "more task")) "." } }
+                    @if let Some((task, text)) = excerpt {
+                        pre tabindex="0" title={ "The end of stderr of task " (task) } { (text) }
+                    }
+                }
+                @match retry.button(*cause).filter(|_| may_retry) {
+                    Some(button) => (button),
+                    None => { p { (sentence(task::advice(*cause))) } }
+                }
+            }
+        });
+    }
+    let listed: u64 = summary.failures.iter().map(|group| group.count).sum();
+    html! {
+        @if !items.is_empty() {
+            section #failures {
+                h2 { "Failures" }
+                @if !job.state.is_final() {
+                    p class="muted" { "The other tasks go on. These can be retried once the job has ended." }
+                }
+                ul class="alerts causes" { @for item in items { (item) } }
+                @if listed < summary.counts.failed {
+                    p class="muted intro" {
+                        "These are the first " (grouped(listed)) " of " (counted(summary.counts.failed, "failure")) "."
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn group_line(job: &str, group: &FailureGroup) -> Markup {
+    let examples = &group.tasks[..group.tasks.len().min(EXAMPLES_MAX)];
+    let more = group.count.saturating_sub(examples.len() as u64);
+    html! {
+        p {
+            (sentence(&group.detail)) @if group.detail.ends_with('`') { "." }
+            @if group.count == 1 { " Task " } @else { " Tasks " }
+            @for (index, task) in examples.iter().enumerate() {
+                @if index > 0 { ", " }
+                (link(&format!("/jobs/{job}/tasks/{task}"), task))
+            }
+            @if more > 0 { " and " (grouped(more)) " more" }
+            "."
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! What a task has printed. A program can print anything, so it is shown as plain text or downloaded as an attachment.
+
+use crate::api::Api;
+use crate::components::sentence;
+use crate::pages::files;
+use crate::security::PageResult;
+use crate::session::Session;
+use axum::body::Body;
+use axum::extract::Path;
+use forge_api::readable::{bytes, counted};
+use forge_api::task::{Task, TaskState};
+use forge_api::task_log::{LogChunk, LogSource, LogStream};
+use forge_api::{Code, Problem, text};
+use futures::{StreamExt, TryStreamExt, stream};
+use maud::{Markup, html};
+use std::io;
+
+/// A page shows this much of the end of a log, and a list of failures this much.
+const TAIL_BYTES_MAX: u64 = 64 << 10;
+const EXCERPT_BYTES_MAX: u64 = 1024;
+const EXCERPT_LINES_MAX: usize = 4;
+
+/// The end of one stream.
+struct Tail {
+    text: String,
+    is_cut: bool,
+    /// The last chunk that was read.
+    last: LogChunk,
+}
+
+fn api_path(job: &str, task: u32) -> String {
+    format!("/v1/jobs/{job}/tasks/{task}/log")
+}
+
+async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Result<Tail, Problem> {
+    let from = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
+    let mut last: LogChunk = api.get(from(0)).await?;
+    // A short beginning is all that `log_limit` has left of it, so it is shown along with the end.
+    let is_cut = last.next_offset > bytes_max;
+    if is_cut {
+        last = api.get(from(last.written_bytes.saturating_sub(bytes_max))).await?;
+    }
+    let mut written = contents(&last)?;
+    if !is_cut && last.has_more() {
+        last = api.get(format!("{path}?{}", last.next_query())).await?;
+        written.extend(contents(&last)?);
+    }
+    let excess = written.len().saturating_sub(2 * bytes_max as usize);
+    let text = displayed(&String::from_utf8_lossy(&written[excess..]));
+    Ok(Tail { text, is_cut: is_cut || excess > 0, last })
+}
+
+/// Returns a chunk's bytes, after a line that marks those that were omitted before it.
+fn contents(chunk: &LogChunk) -> Result<Vec<u8>, Problem> {
+    let data = chunk.bytes().ok_or_else(|| Problem::new(Code::Internal, "the API returned a malformed log"))?;
+    let marker = (chunk.omitted_bytes > 0).then(|| format!("\n[{} omitted]\n", counted(chunk.omitted_bytes, "byte")));
+    Ok([marker.unwrap_or_default().into_bytes(), data].concat())
+}
+
+/// Returns roughly what a terminal would show: no colors, and only the last state of a line that redraws itself.
+fn displayed(written: &str) -> String {
+    let mut parts = written.split("\u{1b}[");
+    let mut plain = String::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let rest = part.trim_start_matches(|c: char| (' '..='?').contains(&c));
+        plain += rest.strip_prefix(|c: char| ('@'..='~').contains(&c)).unwrap_or(rest);
+    }
+    let lines = plain.split('\n').map(|line| line.trim_end_matches('\r').rsplit('\r').next().unwrap_or_default());
+    text::clean(&lines.collect::<Vec<_>>().join("\n"), usize::MAX)
+}
+
+/// Returns the last few lines that a task wrote to stderr, if there are any and they can be read.
+pub async fn end_of_stderr(session: &Session, job: &str, task: u32) -> Option<String> {
+    let Tail { text, .. } =
+        tail(&session.api, &api_path(job, task), LogStream::Stderr, EXCERPT_BYTES_MAX).await.ok()?;
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    Some(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].join("\n")).filter(|text| !text.is_empty())
+}
+
+/// Renders the end of one of a task's streams.
+pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Markup {
+    let tail = tail(&session.api, &api_path(job, task.task), stream, TAIL_BYTES_MAX).await;
+    let (name, is_running) = (stream.name(), task.state == TaskState::Running);
+    let written = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);
+    html! {
+        // Printing produces no event, so `live.js` polls.
+        section id=(name) data-poll[is_running] {
+            div class="row between" {
+                h2 { (name) @if is_running { " " span class="status active small" { "Live" } } }
+                @if written > 0 {
+                    span { (files::download_link(&format!("/jobs/{job}/tasks/{}/logs/{name}", task.task), &format!("Download {name}"), written)) }
+                }
+            }
+            @match &tail {
+                Err(problem) => { p class="muted" { (sentence(&problem.detail)) } }
+                Ok(Tail { last, .. }) if written == 0 => { p class="muted" { (why_empty(task, last.source)) } }
+                Ok(Tail { text, is_cut, .. }) => {
+                    div class="log" role="group" aria-label={ "Contents of " (name) } tabindex="0" { pre { (text) } }
+                    @if *is_cut { p class="muted small" { "Showing the end of " (bytes(written)) "." } }
+                }
+            }
+        }
+    }
+}
+
+fn why_empty(task: &Task, source: LogSource) -> &'static str {
+    match (source, task.state) {
+        (LogSource::Unreachable, _) => "The agent is not responding. The log is kept with the task’s result.",
+        (LogSource::Stored, _) => "Empty.",
+        (LogSource::Live, _) => "Nothing so far.",
+        (LogSource::None, TaskState::Queued) => "The task has not started.",
+        (LogSource::None, TaskState::Running) => "The task has ended, and its log is being stored.",
+        (LogSource::None, _) => "The task ended without a result, so it has no log.",
+    }
+}
+
+/// Downloads what a task has written to one stream so far. A failure on the way aborts the download.
+pub async fn download(session: Session, Path((id, task, name)): Path<(String, u32, String)>) -> PageResult {
+    let stream = LogStream::ALL.into_iter().find(|stream| stream.name() == name);
+    let (stream, path) = (stream.ok_or_else(|| Problem::not_found("stream"))?, api_path(&id, task));
+    let first: LogChunk = session.api.get(format!("{path}?stream={}", stream.name())).await?;
+    let (start, end) = (contents(&first)?, first.written_bytes);
+    let rest = stream::try_unfold((session.api, path, first), move |(mut api, path, last)| async move {
+        if last.next_offset >= end {
+            return Ok(None);
+        }
+        api.renew_deadline();
+        let next: LogChunk = api.get(format!("{path}?{}", last.next_query())).await?;
+        if next.restarted || next.next_offset <= last.next_offset {
+            return Err(Problem::new(Code::NotFound, "the rest of the log is unavailable"));
+        }
+        Ok::<_, Problem>(Some((contents(&next)?, (api, path, next))))
+    });
+    let chunks = stream::iter([Ok(start)]).chain(rest).map_err(|problem| io::Error::other(problem.detail));
+    Ok(files::attachment(&format!("{id}.{task}.{name}.txt"), "text/plain; charset=utf-8", Body::from_stream(chunks)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colors_and_redrawn_lines_are_removed() {
+        let written = "\u{1b}[1;31merror\u{1b}[0m: \u{202e}x\u{7}\r\n10%\r50%\r100%\r\n\tdone\u{1b}[";
+        assert_eq!(displayed(written), "error: x\n100%\n\tdone");
+    }
+}

@@ -1,0 +1,216 @@
+//! The part of a job's page that is about a command: what it runs, how far it is, what has failed, and its tasks.
+
+mod failures;
+pub mod logs;
+pub mod retry;
+pub mod task;
+pub mod tasks;
+
+use crate::charts::{Stretch, lane};
+use crate::components::{Properties, link, sentence};
+use crate::result_table::View;
+use crate::session::Session;
+use forge_adapters::command::{Axis, Spec};
+use forge_api::job::{Job, TaskProgress};
+use forge_api::readable::{self, about, binary_bytes, grouped, shell_word, span};
+use forge_api::task::{Task, TaskSummary};
+use forge_api::{Code, Problem, text};
+use maud::{Markup, html};
+use serde::Deserialize;
+use serde_json::json;
+
+/// Longer command lines and settings are cut off.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
+/// A job that runs the client's own program.
+pub struct Command<'j> {
+    job: &'j Job,
+    spec: Spec,
+    counts: TaskProgress,
+    /// The page stays useful without it, for example in a historical view.
+    summary: Result<TaskSummary, Problem>,
+}
+
+impl<'j> Command<'j> {
+    /// Returns `None` if the job is of another kind.
+    pub async fn load(session: &Session, job: &'j Job) -> Option<Command<'j>> {
+        let spec = Spec::deserialize(job.request.as_ref().filter(|_| job.tasks.is_some())?.get("spec")?).ok()?;
+        let summary: Result<TaskSummary, Problem> = session.api.get(format!("/v1/jobs/{}/tasks/summary", job.id)).await;
+        let counts = summary.as_ref().map_or(job.tasks?, |summary| summary.counts);
+        Some(Command { job, spec, counts, summary })
+    }
+
+    /// Renders the command line, and the values of its parameters.
+    pub fn line(&self) -> Markup {
+        html! {
+            div #command {
+                pre tabindex="0" { (shown(&command_line(&self.spec.argv))) }
+                @if !self.spec.each.is_empty() {
+                    ul class="row muted small" aria-label="Parameters" { @for one in &self.spec.each { li { (axis(one)) } } }
+                }
+            }
+        }
+    }
+
+    /// Renders the number of tasks in each state, as figures and as a bar. `elapsed` is the job's age or duration.
+    pub fn progress(&self, view: &View, elapsed: String) -> Markup {
+        let TaskProgress { total, queued, running, succeeded, failed, cancelled, reused } = self.counts;
+        let is_final = self.job.state.is_final();
+        let filter = |state: &str, class: &str, count: u64| {
+            let url = view.url(&[("state", state), ("cause", "")]);
+            html! {
+                span class={ "key " (class) } {
+                    @if count > 0 && total > 1 && self.summary.is_ok() { (link(&url, grouped(count))) } @else { (grouped(count)) }
+                }
+            }
+        };
+        // Tasks that fail often do so at once, so they alone give no ETA.
+        let stats = Properties::new()
+            .add("Tasks", grouped(total))
+            .add("Succeeded", filter("succeeded", "f-ok", succeeded))
+            .add("Failed", filter("failed", "f-bad", failed))
+            .add_if_some("Running", (!is_final).then(|| filter("running", "f", running)))
+            .add_if_some("Queued", (!is_final).then(|| filter("queued", "f-rest", queued)))
+            .add_if_some("Cancelled", (cancelled > 0).then(|| filter("cancelled", "f-rest", cancelled)))
+            .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
+            .add_if_some("ETA", self.job.progress.remaining_ms.filter(|_| !is_final && succeeded > reused).map(about));
+        let (mut stretches, mut end) = (Vec::new(), 0.0);
+        for (name, class, count) in
+            [("succeeded", "f-ok", succeeded), ("failed", "f-bad", failed), ("running", "f", running)]
+        {
+            let start = end;
+            end += count as f64 / total.max(1) as f64;
+            stretches.extend((count > 0).then(|| Stretch {
+                name: format!("{} {name}", grouped(count)),
+                class,
+                start,
+                end,
+            }));
+        }
+        html! {
+            @if total > 1 {
+                div #progress class="progress" {
+                    (stats.stats())
+                    (lane(&stretches))
+                    @if reused > 0 { p class="muted small" { (grouped(reused)) " of the results were kept from the job that this one retries." } }
+                }
+            }
+        }
+    }
+
+    /// Returns whether the failures say all that the job's error would.
+    pub fn explains_error(&self) -> bool {
+        let is_listed = self.counts.failed > 0 && self.counts.cancelled == 0 && self.summary.is_ok();
+        is_listed && self.job.error.as_ref().is_some_and(|error| error.code == forge_projections::jobs::Failure::TASKS)
+    }
+
+    /// Renders the header's button that runs the unsuccessful tasks again, if there are any.
+    pub fn retry_menu(&self) -> Option<Markup> {
+        (self.counts.failed + self.counts.cancelled > 0).then(|| self.retry().menu(self.counts))
+    }
+
+    fn retry(&self) -> retry::Retry<'j> {
+        retry::Retry::new(self.job, &self.spec, self.summary.as_ref().map_or(&[][..], |summary| &summary.failures[..]))
+    }
+
+    /// Renders the failures, the plot and the table. The only task of a job is shown in full instead.
+    pub async fn tasks(&self, session: &Session, view: &View) -> Markup {
+        let summary = match &self.summary {
+            _ if self.counts.total == 0 => return html! {},
+            Ok(summary) => summary,
+            Err(problem) => return unavailable("table", "Tasks", problem, view),
+        };
+        if self.counts.total == 1 {
+            return match session.api.get::<Task>(format!("/v1/jobs/{}/tasks/0", self.job.id)).await {
+                Ok(only) => task::details(session, self.job, &only).await,
+                Err(problem) => unavailable("table", "Task", &problem, view),
+            };
+        }
+        let listing = tasks::Listing::new(&self.job.id, summary);
+        let table = listing.table(session, view).await;
+        let table = table.unwrap_or_else(|problem| unavailable("table", "Tasks", &problem, view));
+        let plot = listing.plot(session, view).await;
+        let plot = plot.unwrap_or_else(|problem| unavailable("plot", "Plot", &problem, view));
+        html! {
+            (failures::section(session, self.job, summary, &self.retry(), view).await)
+            @if listing.has_numeric_result() { (plot) (table) } @else { (table) (plot) }
+        }
+    }
+
+    /// Adds the settings that the command line does not show.
+    pub fn add_settings(&self, rows: Properties) -> Properties {
+        let spec = &self.spec;
+        let lines = |lines: Vec<String>| {
+            let text = shown(&lines.join("\n"));
+            (!lines.is_empty()).then(|| html! { @for line in text.lines() { code { (line) } br; } })
+        };
+        let yes_or_no = |value: bool| readable::value(&json!(value));
+        rows.add("time_limit", span(spec.time_limit.0))
+            .add("retries", spec.retries)
+            .add_if_some("max_failures", spec.max_failures.map(grouped))
+            .add_if_some("max_memory", spec.max_memory.map(binary_bytes))
+            .add_if_some("outputs", lines(spec.outputs.clone()))
+            .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
+            .add("network", yes_or_no(spec.network))
+            .add("deterministic", yes_or_no(spec.deterministic))
+            .add("seed", spec.seed)
+            .add("log_limit", binary_bytes(spec.log_limit))
+    }
+}
+
+/// Renders a section that could not be loaded.
+fn unavailable(id: &str, heading: &str, problem: &Problem, view: &View) -> Markup {
+    html! {
+        section id=(id) {
+            h2 { (heading) }
+            p class="muted" {
+                @if problem.code == Code::PointInTimeUnsupported {
+                    "Individual tasks have no history. They are listed only in the live view."
+                } @else {
+                    (sentence(&problem.detail)) " " (link(&view.path, "Reset the view"))
+                }
+            }
+        }
+    }
+}
+
+fn shown(written: &str) -> String {
+    text::clean(written, TEXT_BYTES_MAX) + if written.len() > TEXT_BYTES_MAX { "…" } else { "" }
+}
+
+/// Quotes the arguments for a shell, which leaves the braces of a placeholder alone.
+fn command_line(argv: &[String]) -> String {
+    let word = |word: &String| {
+        let without_braces = word.replace(['{', '}'], "_");
+        let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
+        match is_plain {
+            true => word.clone(),
+            false if word.contains('\'') && !word.contains(['"', '$', '`', '\\', '!']) => format!("\"{word}\""),
+            false => shell_word(word).into_owned(),
+        }
+    };
+    argv.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+fn axis(axis: &Axis) -> Markup {
+    html! {
+        @match axis {
+            Axis::Values { name, values } => { code { (name) } " = " (shown(&readable::value(&json!(values)))) }
+            Axis::Range { name, from, to, step } => {
+                code { (name) } " = " (from) " to " (to) @if *step > 1 { " in steps of " (step) }
+            }
+            Axis::Table { .. } => { "the rows of a table" }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_quoted_but_placeholders_are_not() {
+        let argv = ["sh", "-c", "echo $1", "--rate={rate}", "{a,b}", "a,b", "", "f('x')"].map(String::from);
+        assert_eq!(command_line(&argv), "sh -c 'echo $1' --rate={rate} '{a,b}' a,b '' \"f('x')\"");
+    }
+}

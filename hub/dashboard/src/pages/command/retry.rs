@@ -1,0 +1,156 @@
+//! "Retry failed": a new job that runs only the tasks that did not succeed, with higher limits where they need them.
+
+use crate::components::confirmation;
+use crate::form::{Form, GIB};
+use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
+use forge_adapters::fields::duration;
+use forge_api::change::RetryRequest;
+use forge_api::job::{Job, TaskProgress};
+use forge_api::readable::{binary_bytes, counted, span};
+use forge_api::task::{Cause, FailureGroup};
+use forge_api::{Code, Problem};
+use forge_event::DurationMs;
+use maud::{Markup, html};
+
+/// A limit of each task, as a field of the form.
+struct Limit {
+    /// Why a task fails that exceeds it.
+    cause: Cause,
+    name: &'static str,
+    label: &'static str,
+    /// Empty to keep the job's own.
+    value: String,
+    /// The new limit in words, if it is higher than the job's.
+    raised_to: Option<String>,
+}
+
+/// The suggested retry of a job, which doubles each limit that a task has exceeded.
+pub struct Retry<'j> {
+    job: &'j Job,
+    limits: [Limit; 3],
+}
+
+impl<'j> Retry<'j> {
+    pub fn new(job: &'j Job, spec: &Spec, failures: &[FailureGroup]) -> Retry<'j> {
+        let is_exceeded = |cause: Cause| failures.iter().any(|group| group.cause == cause);
+        // With `max_memory`, a task has already been tried with more than the job reserves.
+        let size = |cause, name, label, noun: &str, (reserved, tried): (u64, u64)| {
+            let raised = Some(tried.max(reserved).saturating_mul(2)).filter(|bytes| *bytes > 0 && is_exceeded(cause));
+            let bytes = raised.unwrap_or(reserved);
+            let value = if bytes > 0 { (bytes as f64 / GIB).to_string() } else { String::new() };
+            Limit {
+                cause,
+                name,
+                label,
+                value,
+                raised_to: raised.map(|bytes| format!("{} {noun}", binary_bytes(bytes))),
+            }
+        };
+        let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
+        let longer = Some(DurationMs((spec.time_limit.0 * 2).min(TIME_LIMIT_MAX.0)));
+        let longer = longer.filter(|longer| is_exceeded(Cause::Timeout) && *longer != spec.time_limit);
+        let time = Limit {
+            cause: Cause::Timeout,
+            name: "time_limit",
+            label: "Time limit",
+            value: duration::show(longer.unwrap_or(spec.time_limit)),
+            raised_to: longer.map(|limit| format!("a time limit of {}", span(limit.0))),
+        };
+        let memory = (memory, spec.max_memory.unwrap_or(0));
+        let memory = size(Cause::OutOfMemory, "mem_bytes_min", "Memory (GiB)", "of memory", memory);
+        let scratch =
+            size(Cause::OutOfDisk, "scratch_bytes_min", "Scratch space (GiB)", "of scratch space", (scratch, 0));
+        Retry { job, limits: [memory, time, scratch] }
+    }
+
+    fn action(&self) -> String {
+        format!("/jobs/{}/retry", self.job.id)
+    }
+
+    /// Renders a button that opens the form, in which the limits can be changed.
+    pub fn menu(&self, counts: TaskProgress) -> Markup {
+        let content = html! {
+            input type="hidden" name="failed_only" value="true";
+            p {
+                "A new job runs the " (counted(counts.total - counts.succeeded, "task")) " that did not succeed."
+                @if counts.succeeded > 0 { " It keeps the results of the others, so its table is complete." }
+            }
+            @for Limit { name, label, value, raised_to, .. } in self.limits.iter().filter(|limit| !limit.value.is_empty()) {
+                label {
+                    (label)
+                    input name=(name) value=(value) autocomplete="off" spellcheck="false";
+                    @if raised_to.is_some() { small { "Doubled, because tasks exceeded it." } }
+                }
+            }
+            button class="primary" { "Start retry" }
+        };
+        confirmation("Retry failed", "primary", &self.action(), content)
+    }
+
+    /// Renders a button that retries at once, if a higher limit would help against `cause`.
+    ///
+    /// It raises the other exceeded limits too, because a retry runs all failed tasks.
+    pub fn button(&self, cause: Cause) -> Option<Markup> {
+        let raised = || self.limits.iter().filter(|limit| limit.raised_to.is_some());
+        let words: Vec<&str> = raised().filter_map(|limit| limit.raised_to.as_deref()).collect();
+        raised().any(|limit| limit.cause == cause).then(|| {
+            html! {
+                form method="post" action=(self.action()) {
+                    input type="hidden" name="failed_only" value="true";
+                    @for limit in raised() { input type="hidden" name=(limit.name) value=(limit.value); }
+                    button { "Retry failed with " (words.join(" and ")) }
+                }
+            }
+        })
+    }
+}
+
+/// Reads the form of a retry. An empty one repeats the whole job unchanged.
+///
+/// # Errors
+/// If a size is not a positive number. The API checks the rest.
+pub fn request(form: &Form) -> Result<RetryRequest, Problem> {
+    let mut requirements = serde_json::Map::new();
+    for (name, label) in [("mem_bytes_min", "memory"), ("scratch_bytes_min", "scratch space")] {
+        let Some(text) = form.non_empty(name) else { continue };
+        let invalid =
+            || Problem::new(Code::InvalidRequest, format!("{label} must be a number of GiB above 0, not `{text:.40}`"));
+        requirements.insert(name.into(), form.gib(name).filter(|bytes| *bytes > 0).ok_or_else(invalid)?.into());
+    }
+    Ok(RetryRequest {
+        requirements: Some(requirements).filter(|requirements| !requirements.is_empty()),
+        time_limit: form.non_empty("time_limit"),
+        failed_only: form.find("failed_only").map(|_| true),
+        ..RetryRequest::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_api::resources::Resources;
+    use forge_event::{JobId, JobSubmitted, Timestamp};
+    use serde_json::json;
+
+    #[test]
+    fn only_exceeded_limits_are_doubled() {
+        let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
+        job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 100 << 20, gpus: 0, scratch_bytes: 0 });
+        let suggested = |spec: &Spec, cause| {
+            let group =
+                FailureGroup { cause, exit_code: None, signal: None, count: 1, detail: String::new(), tasks: vec![] };
+            let fields = Retry::new(&job, spec, &[group]).limits.map(|limit| (limit.name.to_string(), limit.value));
+            let request = json!(request(&Form(fields.into())).expect("valid form"));
+            (request["requirements"].clone(), request["time_limit"].clone())
+        };
+        let spec = Spec { max_memory: Some(400 << 20), ..Spec::default() };
+        assert_eq!(suggested(&spec, Cause::OutOfMemory), (json!({"mem_bytes_min": 800 << 20}), json!("1h")));
+        assert_eq!(suggested(&spec, Cause::Timeout), (json!({"mem_bytes_min": 100 << 20}), json!("2h")));
+    }
+
+    #[test]
+    fn malformed_size_is_rejected() {
+        let problem = request(&Form(vec![("mem_bytes_min".into(), "8G".into())])).expect_err("not a number");
+        assert_eq!(problem.detail, "memory must be a number of GiB above 0, not `8G`");
+    }
+}

@@ -1,0 +1,200 @@
+//! The task page: its outcome, parameters, results, logs and files.
+
+use super::logs;
+use crate::api::with_query;
+use crate::components::{Properties, id_link, label, link, name_of, page_header, sentence, status};
+use crate::layout::{self, Page};
+use crate::pages::{explanation, files};
+use crate::security::PageResult;
+use crate::session::Session;
+use axum::body::Body;
+use axum::extract::{Path, Query};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::response::{IntoResponse, Redirect};
+use forge_api::explain::Explanation;
+use forge_api::job::Job;
+use forge_api::readable::{binary_bytes, span};
+use forge_api::task::{Cause, Task, TaskOutput, TaskState};
+use forge_api::task_log::LogStream;
+use forge_api::{Problem, text};
+use maud::{Markup, html};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+/// Maximum number and size of the output files that are shown as images.
+const IMAGES_MAX: usize = 6;
+const IMAGE_BYTES_MAX: u64 = 16 << 20;
+/// File extensions and media types of the images. SVG is missing on purpose: it can contain scripts.
+const IMAGE_TYPES: [(&str, &str); 5] =
+    [("png", "image/png"), ("jpg", "image/jpeg"), ("jpeg", "image/jpeg"), ("gif", "image/gif"), ("webp", "image/webp")];
+
+pub fn cause_label(cause: Cause) -> String {
+    if cause == Cause::Exit { "Non-zero exit".into() } else { label(cause.name()) }
+}
+
+/// Returns what helps against a cause of failure.
+pub fn advice(cause: Cause) -> &'static str {
+    match cause {
+        Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
+        Cause::Signal => "The program crashed or was killed. Check stderr.",
+        Cause::Timeout => "Retry with a longer time limit.",
+        Cause::OutOfMemory => "Retry with more memory.",
+        Cause::OutOfDisk => "Retry with more scratch space.",
+        Cause::MissingOutput => {
+            "Check that `--output` names what the program writes, relative to its working directory."
+        }
+        Cause::UnsafeOutput => "Write regular files, or put links and special files into an archive.",
+        Cause::TooManyOutputs => "Put the files into an archive, and declare that as the output.",
+        Cause::Lost => "Its agents crashed or disconnected. Check them, then retry.",
+        Cause::NotStarted => "Check that the program is installed on the agents, or send it along with `--input`.",
+    }
+}
+
+pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) -> PageResult {
+    let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
+    let number: u32 = number.parse().map_err(|_| Problem::not_found(format!("task {number:.40} of job {id}")))?;
+    let task: Task = session.api.get(format!("/v1/jobs/{id}/tasks/{number}")).await?;
+    let explanation: Option<Explanation> = match task.state {
+        TaskState::Queued => session.api.get_if_allowed(format!("/v1/shards/{id}.{number}/explain")).await?,
+        _ => None,
+    };
+    let summary = html! {
+        (status(task.state.name()))
+        span { "Job " (link(&format!("/jobs/{id}#table"), name_of(&job))) }
+        @if let Some(at) = &task.finished_at { span { "Finished " (session.clock.seconds(at)) } }
+    };
+    let next = Some(number + 1).filter(|next| job.tasks.is_some_and(|tasks| u64::from(*next) < tasks.total));
+    let neighbours = html! {
+        @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
+            @if let Some(other) = other { a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) } }
+        }
+    };
+    let main = html! {
+        (page_header(&format!("Task {number}"), Some(summary), neighbours))
+        (details(&session, &job, &task).await)
+        @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+    };
+    let is_live = matches!(task.state, TaskState::Queued | TaskState::Running);
+    let title = format!("Task {number} of {}", name_of(&job));
+    let command = format!("forge job logs {id} --task {number}{}", if is_live { " --follow" } else { "" });
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+}
+
+/// Renders everything about a task but its heading.
+pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
+    let log = |stream| logs::section(session, &job.id, task, stream);
+    let (stdout, stderr) = tokio::join!(log(LogStream::Stdout), log(LogStream::Stderr));
+    let memory = |peak: u64| {
+        let limit = task.memory_limit_bytes.map(binary_bytes);
+        html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
+    };
+    let attempts = format!("/jobs/{}/shards/{}", job.id, task.task);
+    let stats = Properties::new()
+        .add_if_some("Exit code", task.exit_code)
+        .add_if_some("Signal", task.signal)
+        .add_if_some("Duration", task.duration_ms.map(span))
+        .add_if_some("CPU time", task.cpu_ms.map(span))
+        .add_if_some("Peak memory", task.peak_memory_bytes.map(memory))
+        .add_if_some("Agent", task.agent.as_ref().map(|agent| id_link(session, agent)))
+        .add_if_some(
+            "Attempt",
+            task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),
+        );
+    let url = |output: &TaskOutput| {
+        with_query(&format!("/jobs/{}/tasks/{}/file", job.id, task.task), [("path", &*output.path)])
+    };
+    let is_image =
+        |output: &&TaskOutput| image_type(&output.path).is_some() && (1..=IMAGE_BYTES_MAX).contains(&output.bytes);
+    let images: Vec<&TaskOutput> = task.outputs.iter().filter(is_image).take(IMAGES_MAX).collect();
+    let has_sidebar = !(task.params.is_empty() && task.fields.is_empty() && task.outputs.is_empty());
+    html! {
+        @if !stats.is_empty() { div #measurements { (stats.stats()) } }
+        @if let Some(cause) = task.cause {
+            section #cause class="failure" {
+                h2 { (cause_label(cause)) }
+                @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
+                p class="muted" { (sentence(advice(cause))) }
+            }
+        }
+        div #task class=[has_sidebar.then_some("with-sidebar")] {
+            div {
+                (stdout)
+                (stderr)
+                @if !images.is_empty() {
+                    section #images {
+                        h2 { "Images" }
+                        @for image in images {
+                            figure { img src=(url(image)) alt={ "Output file " (clean(&image.path)) }; figcaption { (clean(&image.path)) } }
+                        }
+                    }
+                }
+            }
+            div {
+                (values("params", "Parameters", &task.params))
+                (values("fields", "Results", &task.fields))
+                @if !task.outputs.is_empty() {
+                    section #outputs {
+                        h2 { "Output files" }
+                        ul class="files" {
+                            @for output in &task.outputs {
+                                li { (files::download_link(&url(output), &clean(&output.path), output.bytes)) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn clean(written: &str) -> String {
+    text::clean(written, usize::MAX)
+}
+
+/// Renders parameters or fields at full precision, or nothing if there are none.
+fn values(id: &str, heading: &str, values: &Map<String, Value>) -> Markup {
+    let shown = |value: &Value| value.as_str().map_or_else(|| clean(&value.to_string()), clean);
+    let rows = values.iter().fold(Properties::new(), |rows, (name, value)| rows.add(clean(name), shown(value)));
+    html! { @if !rows.is_empty() { (rows.section(id, heading)) } }
+}
+
+fn image_type(path: &str) -> Option<&'static str> {
+    let (_, extension) = path.rsplit_once('.')?;
+    IMAGE_TYPES.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(extension)).map(|(_, media_type)| media_type)
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub struct Params {
+    task: String,
+    /// The path of an output file. It may contain any character, so it is not part of the URL's own path.
+    path: String,
+}
+
+/// Redirects to the task whose number was typed into a form.
+pub async fn find(Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
+    let page = params.task.trim().parse::<u32>().map_or_else(|_| "#table".into(), |task| format!("/tasks/{task}"));
+    let id: forge_event::JobId = id.parse().map_err(|_| Problem::not_found(format!("job {id}")))?;
+    Ok(Redirect::to(&format!("/jobs/{id}{page}")).into_response())
+}
+
+/// Downloads an output file. It stays a sandboxed attachment, but an image gets its type so that a page can show it.
+pub async fn file(
+    session: Session,
+    Path((id, task)): Path<(String, u32)>,
+    Query(Params { path, .. }): Query<Params>,
+    headers: HeaderMap,
+) -> PageResult {
+    if path.is_empty() {
+        return Err(Problem::bad_parameter("path", "expected the path of an output file").into());
+    }
+    let escaped = form_urlencoded::byte_serialize(path.as_bytes()).collect::<String>().replace('+', "%20");
+    let mut forwarded = HeaderMap::new();
+    forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
+    let url = format!("/v1/jobs/{id}/tasks/{task}/files/{escaped}");
+    let mut response = session.api.send(Method::GET, &url, forwarded, Body::empty()).await?;
+    if let Some(media_type) = image_type(&path) {
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    }
+    Ok(response)
+}

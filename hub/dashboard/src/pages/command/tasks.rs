@@ -1,0 +1,189 @@
+//! A job's tasks as a table, as a plot and as CSV.
+
+use crate::api::{Api, with_query};
+use crate::pages::files;
+use crate::result_table::plot::{POINTS_MAX, Sample};
+use crate::result_table::{Cell, Column, PAGE_SIZE, Role, Row, Table, View, state_tabs};
+use crate::security::PageResult;
+use crate::session::Session;
+use axum::body::Body;
+use axum::extract::{Path, Query};
+use forge_api::page::{LIMIT_MAX, Page};
+use forge_api::readable::{binary_bytes, counted, grouped};
+use forge_api::task::{ColumnSource, SCAN_TASKS_MAX, Task, TaskColumn, TaskSummary};
+use forge_api::{Code, Problem, task_csv};
+use futures::{StreamExt, TryStreamExt, stream};
+use maud::{Markup, html};
+use std::io;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long the tasks of a plot may take to load, and how many requests.
+const PLOT_TIMEOUT: Duration = Duration::from_secs(4);
+const PLOT_PAGES_MAX: usize = 10;
+const MIB: f64 = (1 << 20) as f64;
+
+/// The tasks of a job that has been planned.
+pub struct Listing<'s> {
+    job: &'s str,
+    summary: &'s TaskSummary,
+    /// Those of the summary, followed by the measurements.
+    columns: Vec<Column>,
+}
+
+impl<'s> Listing<'s> {
+    pub fn new(job: &'s str, summary: &'s TaskSummary) -> Listing<'s> {
+        let is_parameter = |column: &TaskColumn| column.source == ColumnSource::Params;
+        let own = summary.columns.iter().map(|column| {
+            let is_taken = summary.columns.iter().any(|other| is_parameter(other) && other.name == column.name);
+            match is_parameter(column) {
+                true => Column::new(Role::Parameter, column.key(), &column.name, column.numeric),
+                false if is_taken => Column::new(Role::Result, column.key(), &column.key(), column.numeric),
+                false => Column::new(Role::Result, column.key(), &column.name, column.numeric),
+            }
+        });
+        let measurements = [
+            Column::measurement("duration_ms", "Duration", "s"),
+            Column::measurement("cpu_ms", "CPU time", "s"),
+            Column::measurement("peak_memory_bytes", "Peak memory", "MiB"),
+            Column::new(Role::Measurement, "agent".into(), "Agent", false),
+        ];
+        Listing { job, summary, columns: own.chain(measurements).collect() }
+    }
+
+    pub fn has_numeric_result(&self) -> bool {
+        self.columns.iter().any(|column| column.role == Role::Result && column.is_numeric)
+    }
+
+    fn row(&self, task: &Task) -> Row {
+        let own = self.summary.columns.iter().map(|column| column.of(task).map(Cell::json).unwrap_or_default());
+        let memory = |bytes: u64| Cell { text: binary_bytes(bytes), number: Some(bytes as f64 / MIB) };
+        let measurements = [
+            Cell::duration(task.duration_ms),
+            Cell::duration(task.cpu_ms),
+            task.peak_memory_bytes.map(memory).unwrap_or_default(),
+            task.agent.as_deref().map(Cell::text).unwrap_or_default(),
+        ];
+        Row {
+            id: task.task.to_string(),
+            url: format!("/jobs/{}/tasks/{}", self.job, task.task),
+            state: task.state.name(),
+            note: task.detail.clone(),
+            cells: own.chain(measurements).collect(),
+        }
+    }
+
+    /// Renders one page of the tasks that the view selects.
+    pub async fn table(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
+        let limit = PAGE_SIZE.to_string();
+        let order = [("sort", &*view.sort), ("order", &view.order), ("limit", &limit), ("page_token", &view.page)];
+        let page = page(&session.api, self.job, filter(view).into_iter().chain(order).collect()).await?;
+        let tasks = self.summary.counts;
+        let counts = [
+            ("queued", tasks.queued),
+            ("running", tasks.running),
+            ("succeeded", tasks.succeeded),
+            ("failed", tasks.failed),
+            ("cancelled", tasks.cancelled),
+        ];
+        let failures = self.summary.failures.iter().filter(|group| group.cause.name() == view.cause);
+        let total = match filter(view).map(|(_, value)| value) {
+            ["", ""] => Some(tasks.total),
+            [state, ""] => counts.iter().find(|(name, _)| *name == state).map(|(_, count)| *count),
+            _ => self.summary.complete.then(|| failures.map(|group| group.count).sum()),
+        };
+        let rows: Vec<Row> = page.data.iter().map(|task| self.row(task)).collect();
+        let table = Table {
+            noun: "task",
+            columns: &self.columns,
+            rows: &rows,
+            is_sortable: tasks.total <= SCAN_TASKS_MAX,
+            total,
+            next_page: page.next_page_token,
+        };
+        Ok(html! {
+            section #table {
+                div class="row between" {
+                    h2 { "Tasks" }
+                    div class="row" {
+                        @if tasks.total > PAGE_SIZE as u64 {
+                            form #find-task class="row" action={ "/jobs/" (self.job) "/tasks" } {
+                                input type="number" name="task" min="0" max=(tasks.total - 1) required
+                                    aria-label="Task number" placeholder="Task number";
+                                button { "Open" }
+                            }
+                        }
+                        a href=(with_query(&format!("/jobs/{}/tasks.csv", self.job), filter(view))) download { "Download CSV" }
+                    }
+                }
+                (state_tabs(view, &counts))
+                (table.render(view))
+                @if !self.summary.complete {
+                    p class="muted small" { "Some result fields may have no column. Each task’s page shows all of its fields." }
+                }
+            }
+        })
+    }
+
+    /// Plots the tasks that have succeeded, or a sample of them.
+    pub async fn plot(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
+        let (total, succeeded) = (self.summary.counts.total, self.summary.counts.succeeded);
+        if succeeded < 2 || self.columns.iter().all(|column| column.role != Role::Parameter) {
+            return Ok(html! {});
+        }
+        // The first tasks of a grid all have the same few values, so a sample has to be drawn from all of it.
+        let is_random = succeeded > POINTS_MAX as u64 && total <= SCAN_TASKS_MAX;
+        let sort = if is_random { "random" } else { "finished" };
+        let (limit, wanted) = (LIMIT_MAX.to_string(), succeeded.min(POINTS_MAX as u64) as usize);
+        let load = async {
+            let (mut rows, mut token) = (Vec::new(), String::new());
+            for _ in 0..PLOT_PAGES_MAX {
+                let query = vec![("state", "succeeded"), ("sort", sort), ("limit", &limit), ("page_token", &token)];
+                let page = page(&session.api, self.job, query).await?;
+                rows.extend(page.data.iter().take(wanted - rows.len()).map(|task| self.row(task)));
+                match page.next_page_token {
+                    Some(next) if rows.len() < wanted => token = next,
+                    _ => break,
+                }
+            }
+            Ok::<_, Problem>(rows)
+        };
+        let timed_out = |_| Problem::new(Code::Overloaded, "loading the tasks timed out; the CSV file has all of them");
+        let rows = timeout(PLOT_TIMEOUT, load).await.map_err(timed_out)??;
+        let (count, all) = (rows.len() as u64, counted(succeeded, "succeeded task"));
+        let description = match is_random {
+            _ if count == succeeded => format!("All {all}."),
+            true => format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count)),
+            false => format!("The first {} of the {all} to finish. The CSV file has all of them.", grouped(count)),
+        };
+        Ok(Sample { noun: "task", columns: &self.columns, rows: &rows, description }.section(view))
+    }
+}
+
+fn filter(view: &View) -> [(&'static str, &str); 2] {
+    [("state", &view.state), ("cause", &view.cause)]
+}
+
+async fn page(api: &Api, job: &str, query: Vec<(&str, &str)>) -> Result<Page<Task>, Problem> {
+    api.get(with_query(&format!("/v1/jobs/{job}/tasks"), query)).await
+}
+
+/// Streams all tasks that pass the filter, by number. A failure on the way aborts the download.
+pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
+    let TaskSummary { columns, .. } = session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?;
+    let limit = LIMIT_MAX.to_string();
+    let path = with_query(&format!("/v1/jobs/{id}/tasks"), filter(&view).into_iter().chain([("limit", &*limit)]));
+    // An invalid filter must be rejected before the response starts.
+    let first: Page<Task> = session.api.get(&path).await?;
+    let rest = stream::try_unfold((session.api, path, first.next_page_token), |(mut api, path, token)| async move {
+        let Some(token) = token else { return Ok(None) };
+        api.renew_deadline();
+        let page: Page<Task> = api.get(format!("{path}&page_token={token}")).await?;
+        Ok::<_, Problem>(Some((page.data, (api, path, page.next_page_token))))
+    });
+    let heading = stream::iter([Ok(task_csv::heading(&columns))]);
+    let pages = stream::iter([Ok(first.data)]).chain(rest);
+    let rows = pages.map_ok(move |tasks| tasks.iter().map(|task| task_csv::row(&columns, task)).collect::<String>());
+    let text = heading.chain(rows).map_err(|problem| io::Error::other(problem.detail));
+    Ok(files::csv(&format!("{id}.csv"), Body::from_stream(text)))
+}

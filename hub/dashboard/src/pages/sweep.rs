@@ -1,0 +1,173 @@
+//! The sweep page: the jobs of a sweep as one table, and its plot.
+
+use super::files;
+use crate::api::with_query;
+use crate::components::{Properties, link, page_header, percent_bar};
+use crate::layout::{self, Page};
+use crate::result_table::plot::{POINTS_MAX, Sample};
+use crate::result_table::{Cell, Column, PAGE_SIZE, Role, Row, Table, View, state_tabs};
+use crate::security::PageResult;
+use crate::session::Session;
+use axum::extract::{Path, Query};
+use forge_api::job::{Job, JobState};
+use forge_api::readable::{counted, credits, grouped, rounded};
+use forge_api::sweep::{self, Sweep, SweepRow};
+use maud::{Markup, html};
+use std::cmp::Ordering;
+
+/// Renders a link to the job's sweep, if it has one. Sweeps have no history.
+pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
+    // A client can give the label any value.
+    let is_id = |id: &&String| id.starts_with('s') && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let id = job.labels.get(sweep::LABEL).filter(is_id).filter(|_| session.past.is_none())?;
+    let project = if session.projects.is_empty() { "" } else { job.project.as_str() };
+    Some(html! { "Sweep " a class="id" href=(with_query(&format!("/sweeps/{id}"), [("project", project)])) { (id) } })
+}
+
+pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
+    view.path = format!("/sweeps/{id}");
+    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
+    let (count, active) = (sweep.rows.len() as u64, sweep.active_count());
+    let in_state = |state: JobState| sweep.by_state.get(&state).copied().unwrap_or(0);
+    let unsuccessful = in_state(JobState::Failed) + in_state(JobState::Cancelled);
+    let stats = Properties::new()
+        .add("Finished", format!("{} of {}", grouped(count - active), grouped(sweep.size)))
+        .add("Succeeded", grouped(in_state(JobState::Succeeded)))
+        .add("Failed", grouped(in_state(JobState::Failed)))
+        .add("Credits spent", credits(&sweep.credits_spent));
+    let details = html! {
+        span { (counted(count, &format!("{} job", sweep.kind))) }
+        span { "Varies " (sweep.parameters.join(", ")) }
+        (link(&with_query("/jobs", [("search", &*format!("{}={id}", sweep::LABEL))]), "View in job list"))
+    };
+    let (title, columns) = (format!("Sweep {id}"), columns(&sweep));
+    let main = html! {
+        (page_header(&title, Some(details), html! {}))
+        div #progress class="progress" {
+            (stats.stats())
+            @if active > 0 { (percent_bar((count - active) * 100 / sweep.size.max(1))) }
+        }
+        @if count < sweep.size {
+            p #shortfall class="muted intro" {
+                "The sweep has " (grouped(count)) " of its " (counted(sweep.size, "job"))
+                ". The others have not been submitted yet, or were deleted."
+            }
+        }
+        @if unsuccessful > 0 {
+            p #unsuccessful class="muted intro" {
+                (counted(unsuccessful, "job")) " did not succeed. Open one to retry it, or retry all of them with "
+                code { "forge job retry " (id) } "."
+            }
+        }
+        (plot(&sweep, &columns, &view))
+        (table(&sweep, &columns, &view))
+    };
+    let (command, is_live) = (format!("forge job result {id}"), active > 0 || count < sweep.size);
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+}
+
+/// Downloads the whole table.
+pub async fn csv(session: Session, Path(id): Path<String>) -> PageResult {
+    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
+    Ok(files::csv(&format!("{id}.csv"), sweep.to_csv().into()))
+}
+
+fn columns(sweep: &Sweep) -> Vec<Column> {
+    let parameters = sweep.parameters.iter().map(|name| {
+        let mut values = sweep.rows.iter().filter_map(|row| row.params.get(name));
+        let is_numeric = values.all(|value| Cell::text(value).number.is_some());
+        Column::new(Role::Parameter, format!("params.{name}"), name, is_numeric)
+    });
+    let result =
+        |name: &String| Column::new(Role::Result, format!("results.{name}"), &sweep.result_heading(name), true);
+    let measurements = [Column::measurement("elapsed", "Duration", "s"), Column::measurement("credits", "Credits", "")];
+    parameters.chain(sweep.results.iter().map(result)).chain(measurements).collect()
+}
+
+fn row(sweep: &Sweep, job: &SweepRow) -> Row {
+    let parameter = |name: &String| job.params.get(name).map_or_else(Cell::default, |value| Cell::text(value));
+    let result = |name: &String| {
+        let number = job.results.get(name).copied();
+        Cell { text: number.map(rounded).unwrap_or_default(), number }
+    };
+    let spent = Cell { text: credits(&job.credits_spent), number: job.credits_spent.parse().ok() };
+    let cells = sweep.parameters.iter().map(parameter).chain(sweep.results.iter().map(result));
+    Row {
+        id: job.job.clone(),
+        url: format!("/jobs/{}", job.job),
+        state: if job.recalled { "recalled" } else { job.state.name() },
+        note: job.error.as_ref().map(|error| error.detail.clone()).filter(|detail| !detail.is_empty()),
+        cells: cells.chain([Cell::duration(job.elapsed_ms), spent]).collect(),
+    }
+}
+
+fn plot(sweep: &Sweep, columns: &[Column], view: &View) -> Markup {
+    let succeeded = || sweep.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
+    let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(sweep, job)).collect();
+    let all = counted(succeeded().count() as u64, "succeeded job");
+    let description = match succeeded().count() > POINTS_MAX {
+        true => format!("The first {} of {all}.", grouped(POINTS_MAX as u64)),
+        false => format!("All {all}."),
+    };
+    Sample { noun: "job", columns, rows: &rows, description }.section(view)
+}
+
+/// The API returns a sweep whole, so it is filtered, sorted and paged here. A page is named by its first row.
+fn table(sweep: &Sweep, columns: &[Column], view: &View) -> Markup {
+    let matching = sweep.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
+    let mut rows: Vec<Row> = matching.map(|job| row(sweep, job)).collect();
+    sort(&mut rows, columns, view);
+    let first = view.page.parse::<usize>().unwrap_or(0).min(rows.len());
+    let end = (first + PAGE_SIZE).min(rows.len());
+    let table = Table {
+        noun: "job",
+        columns,
+        rows: &rows[first..end],
+        is_sortable: true,
+        total: Some(rows.len() as u64),
+        next_page: (end < rows.len()).then(|| end.to_string()),
+    };
+    let csv = with_query(&format!("{}/jobs.csv", view.path), [("project", &*view.project)]);
+    let counts: Vec<(&str, u64)> = sweep.by_state.iter().map(|(state, count)| (state.name(), *count)).collect();
+    html! {
+        section #table {
+            div class="row between" { h2 { "Jobs" } a href=(csv) download { "Download CSV" } }
+            (state_tabs(view, &counts))
+            (table.render(view))
+        }
+    }
+}
+
+/// Sorts as the API sorts tasks: numbers before text, and missing values last in either direction.
+fn sort(rows: &mut [Row], columns: &[Column], view: &View) {
+    let directed = |order: Ordering| if view.is_descending() { order.reverse() } else { order };
+    let number = |cell: &Cell| cell.number.unwrap_or(f64::INFINITY);
+    match columns.iter().position(|column| column.key == view.sort) {
+        Some(at) => rows.sort_by(|a, b| {
+            let (a, b) = (&a.cells[at], &b.cells[at]);
+            let by_value = number(a).total_cmp(&number(b)).then_with(|| a.text.cmp(&b.text));
+            a.text.is_empty().cmp(&b.text.is_empty()).then(directed(by_value))
+        }),
+        None if view.sort == "state" => rows.sort_by(|a, b| directed(a.state.cmp(b.state))),
+        None if view.is_descending() => rows.reverse(),
+        None => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_sorted_by_value_and_missing_values_come_last() {
+        let columns = [Column::new(Role::Parameter, "params.n".into(), "n", false)];
+        let sorted = |order: &str| {
+            let mut rows = ["", "10", "many", "9"].map(|text| Row { cells: vec![Cell::text(text)], ..Row::default() });
+            let view = serde_json::from_value(serde_json::json!({"sort": "params.n", "order": order}));
+            sort(&mut rows, &columns, &view.expect("valid view"));
+            rows.map(|row| row.cells[0].text.clone())
+        };
+        assert_eq!(sorted(""), ["9", "10", "many", ""]);
+        assert_eq!(sorted("desc"), ["many", "10", "9", ""]);
+    }
+}

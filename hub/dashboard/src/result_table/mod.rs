@@ -1,0 +1,282 @@
+//! The table of a parameter study, and its plot. A row is a task of a command job or a job of a sweep.
+//!
+//! The URL holds the whole [`View`], so every control is a link or a `GET` form, and a view can be shared.
+
+pub mod plot;
+
+use crate::api::with_query;
+use crate::components::{MISSING, label, link, status};
+use forge_adapters::command::number;
+use forge_api::readable::{self, grouped};
+use forge_api::text;
+use maud::{Markup, html};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Rows per page.
+pub const PAGE_SIZE: usize = 25;
+/// Maximum number of columns of each [`Role`] in the table.
+const COLUMNS_MAX: usize = 20;
+/// Longer text in a cell is cut off.
+const CELL_BYTES_MAX: usize = 256;
+
+/// The filter, order and page of the table, and the axes of the plot. An empty string selects the default.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub struct View {
+    /// The page that shows this view.
+    #[serde(skip)]
+    pub path: String,
+    /// The project of a sweep, if the API key can see several.
+    pub project: String,
+    pub state: String,
+    pub cause: String,
+    pub sort: String,
+    pub order: String,
+    pub page: String,
+    x: String,
+    y: String,
+    series: String,
+    scale: String,
+}
+
+impl View {
+    fn parameters(&self) -> [(&'static str, &str); 9] {
+        [
+            ("project", &self.project),
+            ("state", &self.state),
+            ("cause", &self.cause),
+            ("sort", &self.sort),
+            ("order", &self.order),
+            ("x", &self.x),
+            ("y", &self.y),
+            ("series", &self.series),
+            ("scale", &self.scale),
+        ]
+    }
+
+    /// Returns the URL of the table with some parameters changed. It shows the first page, unless `page` is one of them.
+    pub fn url(&self, changes: &[(&str, &str)]) -> String {
+        let mut parameters: Vec<(&str, &str)> = self.parameters().into();
+        parameters.retain(|(name, _)| changes.iter().all(|(changed, _)| changed != name));
+        parameters.extend(changes);
+        with_query(&self.path, parameters) + "#table"
+    }
+
+    pub fn is_descending(&self) -> bool {
+        self.order == "desc"
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    Parameter,
+    /// Something that the computation returned.
+    Result,
+    /// Something that the hub recorded, such as the duration.
+    Measurement,
+}
+
+pub struct Column {
+    /// Names the column in URLs.
+    pub key: String,
+    pub label: String,
+    /// The unit of its cells' numbers; may be empty.
+    pub unit: &'static str,
+    pub role: Role,
+    pub is_numeric: bool,
+}
+
+impl Column {
+    pub fn new(role: Role, key: String, name: &str, is_numeric: bool) -> Column {
+        Column { key, label: Cell::text(name).text, unit: "", role, is_numeric }
+    }
+
+    pub fn measurement(key: &str, label: &str, unit: &'static str) -> Column {
+        Column { unit, ..Column::new(Role::Measurement, key.into(), label, true) }
+    }
+}
+
+/// A value, which is missing by default.
+#[derive(Clone, Default, Debug)]
+pub struct Cell {
+    pub text: String,
+    /// Always finite.
+    pub number: Option<f64>,
+}
+
+impl Cell {
+    /// Returns the cell for text that a user or a program wrote. It is shown as it is, even if it is a number.
+    pub fn text(written: &str) -> Cell {
+        let ellipsis = if written.len() > CELL_BYTES_MAX { "…" } else { "" };
+        Cell { text: text::clean(written, CELL_BYTES_MAX) + ellipsis, number: number(written) }
+    }
+
+    pub fn json(value: &Value) -> Cell {
+        match value {
+            Value::Null => Cell::default(),
+            Value::Number(number) => Cell { text: readable::value(value), number: number.as_f64() },
+            Value::String(text) => Cell::text(text),
+            other => Cell::text(&other.to_string()),
+        }
+    }
+
+    /// Returns the cell of a column in seconds.
+    pub fn duration(ms: Option<u64>) -> Cell {
+        ms.map_or_else(Cell::default, |ms| Cell { text: readable::span(ms), number: Some(ms as f64 / 1000.0) })
+    }
+}
+
+#[derive(Default)]
+pub struct Row {
+    /// The number of the task or the ID of the job.
+    pub id: String,
+    pub url: String,
+    pub state: &'static str,
+    /// Why the row has that state.
+    pub note: Option<String>,
+    /// One for each column.
+    pub cells: Vec<Cell>,
+}
+
+/// Renders a tab for each state that has rows, which filters the table by it.
+pub fn state_tabs(view: &View, counts: &[(&str, u64)]) -> Markup {
+    let tab = |name: &str, state: &str, count: u64| {
+        let is_current = state == view.state && view.cause.is_empty();
+        html! {
+            a href=(view.url(&[("state", state), ("cause", "")])) aria-current=[is_current.then_some("true")] {
+                (name) " " span { (grouped(count)) }
+            }
+        }
+    };
+    html! {
+        nav class="tabs small" aria-label="States" {
+            (tab("All", "", counts.iter().map(|(_, count)| count).sum()))
+            @for (state, count) in counts.iter().filter(|(state, count)| *count > 0 || *state == view.state) {
+                (tab(&label(state), state, *count))
+            }
+            @if !view.cause.is_empty() { a href=(view.url(&[])) aria-current="true" { "Cause: " (label(&view.cause)) } }
+        }
+    }
+}
+
+/// One page of rows.
+pub struct Table<'t> {
+    /// What a row is: `task` or `job`. It is also the sort key of the first column, and the default order.
+    pub noun: &'static str,
+    pub columns: &'t [Column],
+    pub rows: &'t [Row],
+    /// Whether it can be sorted by other columns than the first.
+    pub is_sortable: bool,
+    /// The number of rows that pass the filter, if it is known.
+    pub total: Option<u64>,
+    pub next_page: Option<String>,
+}
+
+impl Table<'_> {
+    pub fn render(&self, view: &View) -> Markup {
+        let rank = |at: usize| self.columns[..at].iter().filter(|other| other.role == self.columns[at].role).count();
+        let shown: Vec<usize> = (0..self.columns.len()).filter(|at| rank(*at) < COLUMNS_MAX).collect();
+        let class = |at: usize| if self.columns[at].is_numeric { "num" } else { "text" };
+        let table = html! {
+            thead {
+                tr {
+                    (self.heading(view, self.noun, &label(self.noun), ""))
+                    (self.heading(view, "state", "State", ""))
+                    @for &at in &shown { (self.heading(view, &self.columns[at].key, &self.columns[at].label, class(at))) }
+                }
+            }
+            tbody {
+                @for row in self.rows {
+                    tr id={ "row-" (row.id) } {
+                        th scope="row" { (link(&row.url, &row.id)) }
+                        td {
+                            (status(row.state))
+                            @if let Some(note) = &row.note { small class="note" title=(note) { (note) } }
+                        }
+                        @for &at in &shown { (cell(&row.cells[at], class(at))) }
+                    }
+                }
+            }
+        };
+        html! {
+            @if self.rows.is_empty() {
+                p class="muted intro" { "No matching " (self.noun) "s" @if self.next_page.is_some() { " so far" } "." }
+            } @else {
+                (scrollable(&format!("Table of {}s", self.noun), table))
+            }
+            div class="row between" {
+                p class="muted" {
+                    @if let Some(total) = self.total.filter(|total| *total > self.rows.len() as u64) {
+                        "Showing " (self.rows.len()) " of " (readable::counted(total, self.noun)) ". "
+                    }
+                    @if shown.len() < self.columns.len() {
+                        "Showing " (shown.len()) " of " (self.columns.len()) " columns; the CSV file has all of them. "
+                    }
+                    @if !self.is_sortable { "There are too many " (self.noun) "s to sort by other columns." }
+                }
+                div class="row" {
+                    @if !view.page.is_empty() { a #first-page class="btn" href=(view.url(&[])) { "First page" } }
+                    @if let Some(page) = &self.next_page {
+                        a #next-page class="btn" href=(view.url(&[("page", page)])) { "Next page" }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Renders a heading that sorts by its column, or reverses the order if the table is already sorted by it.
+    fn heading(&self, view: &View, key: &str, name: &str, class: &str) -> Markup {
+        let is_sorted = key == if view.sort.is_empty() { self.noun } else { view.sort.as_str() };
+        let direction = is_sorted.then_some(if view.is_descending() { "descending" } else { "ascending" });
+        let order = if direction == Some("ascending") { "desc" } else { "" };
+        html! {
+            th scope="col" class=(class) aria-sort=[direction] {
+                @let name = if name.trim().is_empty() { "(unnamed)" } else { name };
+                @if self.is_sortable || key == self.noun {
+                    (link(&view.url(&[("sort", key), ("order", order)]), name))
+                } @else {
+                    (name)
+                }
+            }
+        }
+    }
+}
+
+fn cell(Cell { text, .. }: &Cell, class: &str) -> Markup {
+    html! {
+        @if text.is_empty() {
+            td class={ (class) " muted" } { (MISSING) }
+        } @else {
+            td class=(class) title=[(class == "text").then_some(text)] { (text) }
+        }
+    }
+}
+
+/// Renders a table whose columns are the user's. It may be wider than the page, so the keyboard can scroll it.
+fn scrollable(name: &str, content: Markup) -> Markup {
+    html! { div class="scroll results" role="region" aria-label=(name) tabindex="0" { table { (content) } } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heading_reverses_the_order_and_keeps_the_filter_but_not_the_page() {
+        let [path, state, sort, page] = ["/jobs/j1", "failed", "params.a", "ff"].map(String::from);
+        let view = View { path, state, sort, page, ..View::default() };
+        let columns = ["a", "<b>"].map(|name| Column::new(Role::Parameter, format!("params.{name}"), name, false));
+        let rows = [Row { cells: vec![Cell::text("<i>\u{202e}"), Cell::default()], ..Row::default() }];
+        let table =
+            Table { noun: "task", columns: &columns, rows: &rows, is_sortable: true, total: None, next_page: None };
+        let html = table.render(&view).into_string();
+        for expected in [
+            r#"aria-sort="ascending"><a href="/jobs/j1?state=failed&amp;sort=params.a&amp;order=desc#table">a<"#,
+            r#"<a href="/jobs/j1?state=failed&amp;sort=params.%3Cb%3E#table">&lt;b&gt;<"#,
+            ">&lt;i&gt;</td>",
+        ] {
+            assert!(html.contains(expected), "{expected} not found in {html}");
+        }
+    }
+}

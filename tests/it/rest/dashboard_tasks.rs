@@ -1,0 +1,84 @@
+//! The dashboard's pages for command jobs, sweeps and dependencies.
+
+use super::dashboard::{Browser, values};
+use forge_tests::*;
+use reqwest::Method;
+use serde_json::json;
+
+/// Returns the IDs of the rows of a page's table, in order.
+fn rows(page: &str) -> Vec<String> {
+    values(page, "id").iter().filter_map(|id| id.strip_prefix("row-").map(String::from)).collect()
+}
+
+#[tokio::test]
+async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_command_agents(1, 1).await;
+    let client = cluster.client();
+    let script = r#"s='<scr'; s=${s}'ipt>'; echo "$s" > 'a+b %?.html'; echo "$s" >&2; [ {n} = 2 ] && exit 3
+        echo '{"loss": -{n}, "'$s'": "=1"}'"#;
+    let spec = json!({"argv": ["sh", "-c", script], "each": [{"name": "n", "from": 1, "to": 3}], "outputs": ["*.html"],
+        "seed": u64::MAX});
+    let body = json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}});
+    let job = Job::submit(&client, body).await;
+    job.finished(&client).await;
+    let (browser, path) = (Browser::log_in(&client).await, format!("/jobs/{}", job.id));
+
+    let page = browser.get(&format!("{path}?sort=fields.loss")).await.text;
+    assert_eq!(rows(&page), ["2", "0", "1"], "{page}");
+    for expected in ["Exited with code 3", "<title>loss against n</title>", "All 2 succeeded tasks", "&lt;script&gt;"] {
+        assert!(page.contains(expected) && !page.contains("<script>"), "{expected}: {page}");
+    }
+    assert_eq!(rows(&browser.get(&format!("{path}?cause=exit")).await.text), ["1"]);
+    let csv = browser.get(&format!("{path}/tasks.csv?state=succeeded")).await.text;
+    assert!(csv.lines().count() == 3 && csv.contains("\n2,3,succeeded,,0,,-3,\"'=1\","), "{csv}");
+
+    let task = browser.get(&format!("{path}/tasks/1")).await.text;
+    assert!(task.contains("<pre>&lt;script&gt;\n</pre>") && !task.contains("<script>"), "{task}");
+    assert_eq!(browser.get(&format!("{path}/tasks/1/logs/stderr")).await.text, "<script>\n");
+    let task = browser.get(&format!("{path}/tasks/0")).await.text;
+    let file = values(&task, "href").into_iter().find(|link| link.contains("/file?")).expect("a link to the output");
+    let file = browser.fetch(&file).await;
+    let header = |name: &str| file.headers()[name].to_str().unwrap_or_default().to_owned();
+    assert!(header("content-disposition").starts_with("attachment"), "{:?}", file.headers());
+    assert_eq!(header("content-type"), "application/octet-stream");
+    assert_eq!(file.text().await.expect("a body"), "<script>\n");
+    assert_eq!(browser.get(&format!("{path}/tasks/0/file?path=../../../../keys")).await.status, 404);
+
+    let past = browser.get(&format!("{path}?at={}", job.finished(&client).await["updated_index"])).await;
+    assert!(past.status == 200 && past.text.contains("Individual tasks have no history"), "{}", past.text);
+
+    let form = "failed_only=true&mem_bytes_min=0.125&time_limit=2h";
+    let retry = browser.send(Method::POST, &format!("{path}/retry"), &[("origin", &*client.url)], form).await;
+    assert_eq!(retry.status, 303, "{}", retry.text);
+    let retried = client.get(&format!("/v1{}?until=terminal&wait=60s", retry.location)).await.is(200).json();
+    let settings = [&retried["request"]["spec"]["time_limit"], &retried["shard_resources"]["mem_bytes"]];
+    assert_eq!(json!([settings, retried["tasks"]["reused"]]), json!([["2h", 128 << 20], 2]));
+}
+
+#[tokio::test]
+async fn jobs_link_to_their_sweep_and_their_dependencies() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let mut ids = Vec::new();
+    for size in ["10", "9"] {
+        let mut body = null_job(1, 0);
+        body["labels"] = json!({"sweep": "s01", "each.size": size});
+        body["after"] = ids.iter().map(|id| json!({"job": id})).collect();
+        ids.push(Job::submit(&client, body).await.id);
+    }
+    let browser = Browser::log_in(&client).await;
+    let waiting = browser.get(&format!("/jobs/{}", ids[1])).await.text;
+    assert!(
+        waiting.contains("Waiting for 1 of 1") && waiting.contains(&format!("id=\"after-{}\"", ids[0])),
+        "{waiting}"
+    );
+    assert!(values(&waiting, "href").contains(&"/sweeps/s01".into()), "{waiting}");
+    let clone = browser.get(&format!("/jobs/new?from={}", ids[1])).await.text;
+    assert!(clone.contains(&format!("name=\"after\" value=\"{}\"", ids[0])) && !clone.contains("s01"), "{clone}");
+
+    assert_eq!(rows(&browser.get("/sweeps/s01?sort=params.size").await.text), [&*ids[1], &*ids[0]]);
+    assert!(browser.get("/sweeps/s01/jobs.csv").await.text.starts_with("job,size,state,"));
+    let other = cluster.project("other").await;
+    assert_eq!(browser.get(&format!("/sweeps/s01?project={other}")).await.status, 404);
+}
