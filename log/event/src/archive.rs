@@ -1,7 +1,7 @@
 //! The archive file format of exports.
 //!
 //! ```text
-//! header    frame, version 4: [`Header`]
+//! header    frame, version 5: [`Header`]
 //! batches   one frame each, exactly as appended
 //! trailer   frame, version 255: [`Trailer`]
 //! ```
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// The first field of every archive header.
 pub const MAGIC: [u8; 8] = *b"FORGELOG";
 /// The archive format version, stored as the version byte of the header frame.
-pub const HEADER_VERSION: u8 = 4;
+pub const HEADER_VERSION: u8 = 5;
 /// The version byte that distinguishes the trailer from a batch.
 pub const TRAILER_VERSION: u8 = 255;
 /// Maximum payload size of a header or trailer.

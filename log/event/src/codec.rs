@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 /// The batch format version. Raise it whenever the encoding of any event changes.
-pub const BATCH_VERSION: u8 = 4;
+pub const BATCH_VERSION: u8 = 5;
 /// Size of the frame header that precedes the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
 /// Caps preallocation while decoding, because the encoded count is untrusted.

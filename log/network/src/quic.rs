@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The ALPN identifier of the peer protocol, which includes its version.
-const PROTOCOL: &[u8] = b"forge-peer/3";
+const PROTOCOL: &[u8] = b"forge-peer/4";
 /// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 const CLOSE_DEADLINE: Duration = Duration::from_millis(250);

@@ -1,7 +1,7 @@
 //! Writes and reads segment files.
 //!
 //! ```text
-//! header     frame, version 5: as in an export
+//! header     frame, version 6: as in an export
 //! blocks     frames, version 1: the chain head after the block, then the frames of its batches, compressed with DEFLATE
 //! trailer    frame, version 255: as in an export
 //! ```
@@ -23,7 +23,7 @@ use miniz_oxide::inflate::decompress_to_vec_with_limit;
 use std::io;
 use std::sync::Arc;
 
-const SEGMENT_VERSION: u8 = 5;
+const SEGMENT_VERSION: u8 = 6;
 const BLOCK_VERSION: u8 = 1;
 /// A block ends with the batch that takes its uncompressed size to this.
 const BLOCK_BYTES: usize = 64 * 1024;

@@ -26,7 +26,7 @@ const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_VERSION: u8 = 1;
 /// Format version of the whole data directory. Raise it whenever the format of anything in it changes.
-const STORE_FORMAT: u8 = 5;
+const STORE_FORMAT: u8 = 6;
 const META_BYTES_MAX: usize = 4096;
 /// Size of redb's page cache. It is small because recent entries are served from [`super::cache`].
 const PAGE_CACHE_BYTES: usize = 8 << 20;
@@ -425,7 +425,7 @@ mod tests {
         table.commit(|change| change.set("owner", &Owner { format: 2, node: 1 })).expect("commit");
         table.close();
         let error = Table::open(&disk, 1, None).map(drop).expect_err("the format is unsupported").to_string();
-        assert!(error.contains("format version 2 (this build supports version 5)"), "{error}");
+        assert!(error.contains("format version 2 (this build supports version 6)"), "{error}");
         assert!(error.contains("empty data directory"), "{error}");
     }
 }
