@@ -1,6 +1,6 @@
 //! Top-level commands and global options.
 
-use crate::commands::{agents, backup, blob, cluster, context, job, key, ledger, local, log, project, provider};
+use crate::commands::{agents, backup, blob, cluster, context, job, key, ledger, local, log, project, provider, run};
 use crate::output::{Color, Format};
 use crate::time::point_in_time;
 use clap::{Args, Parser, Subcommand};
@@ -12,6 +12,7 @@ const GLOBAL: &str = "Global options";
 #[command(name = "forge", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   forge dev                                             start a local hub with agents
+  forge run --each n=1..9 -- echo {n}                   run your own program for each value
   forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
   forge explain last                                    explain why the latest job is waiting
   forge job show j5 --at 18311                          show a job as of event 18311
@@ -73,6 +74,8 @@ pub enum Command {
     /// Enrol or run an agent on this machine
     #[command(subcommand)]
     Agent(local::AgentVerb),
+    /// Run your own program on the cluster: once, or for each row of a table
+    Run(run::Run),
     /// Submit a job (alias for `job submit`)
     Submit(job::Submit),
     /// List jobs (alias for `job list`)

@@ -3,10 +3,12 @@
 use crate::client::Client;
 use crate::fail::{Failure, OTHER};
 use crate::failed_attempts::problem_of;
+use bytes::Bytes;
 use forge_api::file::{OCTET_STREAM, content_disposition, name_in};
 use forge_api::{Code, Problem};
 use forge_event::Digest;
 use reqwest::{Method, Response, StatusCode};
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
@@ -67,6 +69,48 @@ impl Client {
             .body(reqwest::Body::wrap_stream(ReaderStream::with_capacity(open, READ_BYTES)));
         let response = self.within(RESPONSE_TIMEOUT, request.send()).await?;
         error_for_status(response).await.map(drop)
+    }
+
+    /// Uploads a blob that is small enough to be kept in memory, and to be sent again from its start.
+    ///
+    /// # Errors
+    /// Fails if the hub rejects the upload or no node responds.
+    pub async fn put_bytes(&self, digest: &Digest, name: &str, contents: Bytes) -> Result<(), Failure> {
+        self.at_any_node(RESPONSE_TIMEOUT, async |_| {
+            let request = self
+                .request_to_current_node(Method::PUT, &format!("/v1/blobs/{digest}"))
+                .header("content-type", OCTET_STREAM)
+                .header("content-disposition", content_disposition(Some(name)))
+                .body(contents.clone());
+            error_for_status(self.within(RESPONSE_TIMEOUT, request.send()).await?).await.map(drop)
+        })
+        .await
+    }
+
+    /// Writes the `bytes` that `path` serves to an empty file.
+    ///
+    /// # Errors
+    /// Fails if the hub rejects the request, no node responds, the file cannot be written, or the size differs.
+    pub async fn download_into(&self, path: &str, bytes: u64, mut file: &std::fs::File) -> Result<(), Failure> {
+        let mut at = 0;
+        let wrong_size = || Failure::new(OTHER, "invalid-response", format!("{path} does not have {bytes} bytes"));
+        self.at_any_node(RESPONSE_TIMEOUT, async |failed_count| {
+            if at == bytes {
+                return Ok(());
+            }
+            let mut request = self.request_to_current_node(Method::GET, path);
+            if at > 0 {
+                request = request.header("range", format!("bytes={at}-"));
+            }
+            let mut response = error_for_status(self.within(RESPONSE_TIMEOUT, request.send()).await?).await?;
+            while let Some(chunk) = self.within(CHUNK_TIMEOUT, response.chunk()).await? {
+                at = Some(at + chunk.len() as u64).filter(|end| *end <= bytes).ok_or_else(wrong_size)?;
+                file.write_all(&chunk).map_err(|e| Failure::new(OTHER, "file", format!("saving {path}: {e}")))?;
+                *failed_count = 0;
+            }
+            if at == bytes { Ok(()) } else { Err(wrong_size()) }
+        })
+        .await
     }
 
     /// Downloads a blob to `file` and verifies its digest. Returns its size in bytes.

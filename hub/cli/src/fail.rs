@@ -17,7 +17,13 @@ pub const UNAVAILABLE: u8 = 8;
 pub const VERIFICATION: u8 = 9;
 /// A node's storage failed (`EX_IOERR` in `sysexits.h`).
 pub const STORAGE_FAILED: u8 = 74;
+/// The program of `forge run` exceeded its memory limit.
+pub const OUT_OF_MEMORY: u8 = 123;
 pub const TIMED_OUT: u8 = 124;
+/// `forge run` itself failed, as opposed to its program. `timeout` and `docker run` use the same code.
+pub const RUN_FAILED: u8 = 125;
+/// No agent could start the program of `forge run`.
+pub const NOT_STARTED: u8 = 127;
 pub const INTERRUPTED: u8 = 130;
 
 /// Why a command failed: a problem reported by the hub, or an error detected by the CLI.
@@ -103,6 +109,11 @@ impl Failure {
 
     pub fn is_retryable(&self) -> bool {
         self.exit == UNAVAILABLE || self.code == Code::OffsetMismatch.name()
+    }
+
+    /// Returns the exit code for `forge run` without `--each`, which leaves the small codes to the program.
+    pub fn exit_of_run(&self) -> u8 {
+        if self.exit == USAGE || self.exit >= OUT_OF_MEMORY { self.exit } else { RUN_FAILED }
     }
 
     pub fn code(&self) -> &str {
@@ -212,10 +223,13 @@ mod tests {
             CONFLICT,
             UNAVAILABLE,
             VERIFICATION,
+            OUT_OF_MEMORY,
             TIMED_OUT,
+            RUN_FAILED,
+            NOT_STARTED,
             INTERRUPTED,
         ];
-        assert_eq!(all, [1, 2, 3, 4, 5, 6, 7, 8, 9, 124, 130]);
+        assert_eq!(all, [1, 2, 3, 4, 5, 6, 7, 8, 9, 123, 124, 125, 127, 130]);
         let exit = |code| Failure::from(Problem::new(code, "x")).exit;
         assert_eq!(exit(Code::NotFound), 5);
         assert_eq!(exit(Code::EnrolmentSpent), 6);

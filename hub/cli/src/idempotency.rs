@@ -37,7 +37,8 @@ impl IdempotencyKeys {
 /// Rebuilds a command line, adding the idempotency key and removing the API key.
 fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) -> String {
     let (mut line, mut given) = (String::from("forge"), false);
-    while let Some(word) = words.next() {
+    // What follows `--` belongs to the program of `forge run`.
+    while let Some(word) = words.next().filter(|word| word != "--") {
         // The output may end up in logs.
         if word == "--key" {
             words.next();
@@ -49,7 +50,13 @@ fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) 
         line.push(' ');
         line.push_str(&output::shell_word(&word));
     }
-    if given { line } else { format!("{line} --idempotency-key {idempotency_key}") }
+    if !given {
+        line += &format!(" --idempotency-key {idempotency_key}");
+    }
+    match output::join(words, " ", |word| output::shell_word(&word).into_owned()) {
+        command if command.is_empty() => line,
+        command => format!("{line} -- {command}"),
+    }
 }
 
 #[cfg(test)]
@@ -64,6 +71,7 @@ mod tests {
             r"forge submit null shards=3 --name 'it'\''s mine' --idempotency-key K"
         );
         assert_eq!(line(&["submit", "--idempotency-key", "K"]), "forge submit --idempotency-key K");
+        assert_eq!(line(&["run", "--", "sort", "--key", "2"]), "forge run --idempotency-key K -- sort --key 2");
         let keys = IdempotencyKeys::new(Some("K".into()));
         assert_eq!([keys.next(), keys.next(), keys.next()], ["K", "K.1", "K.2"]);
     }

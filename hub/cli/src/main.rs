@@ -75,11 +75,12 @@ fn main() -> ExitCode {
     );
     let _output = is_daemon.then(stdio::detach);
     let format = cli.global.output;
+    let is_single_run = matches!(&cli.command, Command::Run(options) if options.is_single());
     match commands::run(cli) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             failure.print(format);
-            ExitCode::from(failure.exit)
+            ExitCode::from(if is_single_run { failure.exit_of_run() } else { failure.exit })
         }
     }
 }

@@ -1,12 +1,13 @@
 //! All terminal output: results go to stdout as tables or JSON; hints and errors go to stderr.
 //!
 //! Job names, agent metadata and tool output are untrusted and may contain terminal control sequences, so
-//! everything passes through [`escaped`].
+//! everything but the output that `forge run` [relays](relay) passes through [`escaped`].
 
 use crate::body::to_json;
 use crate::stdio;
 use comfy_table::{ContentArrangement, Table, presets};
 use forge_api::csv;
+use forge_api::task_log::LogStream;
 use forge_api::text::is_control;
 use owo_colors::{OwoColorize, Style};
 use serde::Serialize;
@@ -95,6 +96,23 @@ pub fn raw(content: &[u8]) {
     }
 }
 
+/// Like [`raw`], for stderr.
+pub fn raw_err(content: &[u8]) {
+    match std::io::stderr().is_terminal() {
+        true => stdio::stderr(escaped(&String::from_utf8_lossy(content)).as_bytes()),
+        false => stdio::stderr(content),
+    }
+}
+
+/// Writes what the user's own program has printed to the same stream of ours, unchanged even on a terminal.
+pub fn relay(stream: LogStream, content: &[u8]) -> std::io::Result<()> {
+    match stream {
+        LogStream::Stdout => stdio::stdout(content)?,
+        LogStream::Stderr => stdio::stderr(content),
+    }
+    Ok(())
+}
+
 fn bytes(content: &[u8]) {
     exit_if_closed(stdio::stdout(content));
 }
@@ -154,6 +172,17 @@ pub fn hint(format: Format, text: &str) {
     if format.is_table() && std::io::stderr().is_terminal() {
         styled(Style::new().dimmed(), text, "");
     }
+}
+
+/// Prints a status line to stderr, unless the output is JSON.
+pub fn note(format: Format, text: &str) {
+    if !format.is_json() {
+        err(text);
+    }
+}
+
+pub fn warn(text: &str) {
+    styled(Style::new().yellow().bold(), "warning", &format!(": {text}"));
 }
 
 /// Prints suggested commands to stderr, if the output is human-readable.

@@ -101,11 +101,7 @@ pub async fn poll_until_finished(
     let deadline = session.client.deadline();
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
-        let path = match poll.is_zero() {
-            true => format!("/v1/jobs/{id}"),
-            false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", poll.as_millis()),
-        };
-        let job: Body<Job> = session.client.json(Request { wait: poll, ..Request::get(path) }).await?;
+        let job = poll_once(session, id, poll).await?;
         on_update(&job);
         if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
             return Ok(job.without_field("meta"));
@@ -113,11 +109,17 @@ pub async fn poll_until_finished(
     }
 }
 
-/// Follows a job until it finishes, with a progress bar or, with `-o json`, by printing its events.
+/// Returns a job as soon as it has finished, or as it is after `wait`.
+pub async fn poll_once(session: &Session, id: &str, wait: Duration) -> Result<Body<Job>, Failure> {
+    let path = match wait.is_zero() {
+        true => format!("/v1/jobs/{id}"),
+        false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),
+    };
+    session.client.json(Request { wait, ..Request::get(path) }).await
+}
+
+/// Prints a job's events as JSON until it finishes.
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
-    if !session.global.output.is_json() {
-        return wait(session, id).await;
-    }
     let path = format!("/v1/jobs/{id}/events?until=terminal");
     let mut print = |event: &Body<CloudEvent>| output::json(event);
     tokio::select! { biased;

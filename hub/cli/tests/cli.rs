@@ -15,6 +15,8 @@ mod fleet;
 
 #[path = "cli/pruning.rs"]
 mod pruning;
+#[path = "cli/run.rs"]
+mod run;
 #[path = "cli/sweeps.rs"]
 mod sweeps;
 

@@ -61,6 +61,7 @@ impl Client {
     ) -> Result<T, Failure> {
         let (started, mut failed_count) = (Instant::now(), 0);
         loop {
+            let node = self.current.load(Ordering::Relaxed);
             let failure = match transfer(&mut failed_count).await {
                 Ok(done) => return Ok(done),
                 Err(failure) => failure,
@@ -70,7 +71,8 @@ impl Client {
             if !failure.is_retryable() || failed_count >= ATTEMPTS_MAX || timed_out {
                 return Err(failure);
             }
-            self.current.fetch_add(1, Ordering::Relaxed);
+            // Concurrent transfers that fail on one node all move to the next, instead of skipping one each.
+            let _ = self.current.compare_exchange(node, node + 1, Ordering::Relaxed, Ordering::Relaxed);
             tokio::time::sleep(BACKOFF).await;
         }
     }

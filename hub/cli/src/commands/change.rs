@@ -1,15 +1,18 @@
 //! `forge job set` and `forge job retry`.
 
 use super::after::After;
-use super::submit::labels;
+use super::job_options::labels;
+use super::submit::without_unset;
+use super::tasks::Resources;
 use super::{CommandResult, Session, job, sweep};
-use crate::body::Body;
+use crate::body::{Body, to_json};
 use crate::client::Request;
 use crate::fail::Failure;
-use crate::{ids, output, watch};
+use crate::{ids, output};
 use clap::Args;
 use forge_api::change::{ChangeRequest, LimitsChangeRequest};
 use forge_api::job::Job;
+use forge_api::text::show_duration;
 use std::collections::BTreeMap;
 
 /// The job settings that can be changed after submission.
@@ -68,18 +71,52 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     job::print(session, Request::patch(format!("/v1/jobs/{id}"), &body)).await
 }
 
-pub async fn retry(session: &Session, id: &str, after: &After, changes: &Changes, wait: bool) -> CommandResult {
-    let mut body = crate::body::to_json(&changes.request()?);
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge job retry last --wait
+  forge job retry j1842 --deadline 4h
+  forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed")]
+pub struct Retry {
+    /// Job or sweep ID, name prefix, or `last`
+    id: String,
+    /// Run only the tasks of a command that did not succeed; the new job has the complete table
+    #[arg(long)]
+    failed: bool,
+    #[command(flatten)]
+    resources: Resources,
+    #[command(flatten)]
+    after: After,
+    #[command(flatten)]
+    changes: Changes,
+    /// Wait for the new job to finish
+    #[arg(long)]
+    wait: bool,
+}
+
+pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
+    let Retry { id, failed, resources, after, changes, wait } = options;
+    let mut body = to_json(&changes.request()?);
     if let Some(after) = after.resolve(&session.client).await? {
-        body["after"] = crate::body::to_json(&after);
+        body["after"] = to_json(&after);
     }
+    if let Some(requirements) = without_unset(to_json(&resources.requirements())) {
+        body["requirements"] = requirements;
+    }
+    if let Some(limit) = resources.time_limit() {
+        body["time_limit"] = show_duration(limit).into();
+    }
+    // Only the failed jobs of a sweep are ever retried.
     if ids::is_sweep(id) {
-        return sweep::retry(session, id, &body, wait).await;
+        return sweep::retry(session, id, &body, *wait).await;
+    }
+    if *failed {
+        body["failed_only"] = true.into();
     }
     let id = ids::JOB.find(&session.client, id).await?;
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
-    if wait {
-        return watch::wait(session, &job.id).await;
+    if *wait {
+        output::hint(session.global.output, &format!("submitted {}", job.id));
+        return job::finish(session, &job.id).await;
     }
     super::job_output::print(session, &job);
     output::hint(session.global.output, &format!("follow its progress with `forge watch {}`", job.id));

@@ -5,6 +5,7 @@ use crate::client::Request;
 use crate::fail::Failure;
 use crate::{each, ids, spec_arguments};
 use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
+use forge_adapters::command;
 use forge_adapters::fields::{Kind, Type};
 use forge_api::file::InputFile;
 use forge_event::Digest;
@@ -16,6 +17,8 @@ use std::path::{Path, PathBuf};
 
 /// The field that takes the place of a list of files that is too long for a spec.
 const MANIFEST: &str = "manifest";
+/// The field of a command's spec that has its manifest.
+const COMMAND_MANIFEST: &str = "inputs";
 /// Number of concurrent uploads, which hides the latency of many small files.
 const UPLOADS_MAX: usize = 4;
 
@@ -83,10 +86,19 @@ fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Di
 
 /// Returns the digests that a job's input lists, if it is a manifest that still exists.
 pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
-    if input.field != MANIFEST || input.bytes.is_none_or(|bytes| bytes > MANIFEST_BYTES_MAX) {
+    let bytes_max = match input.field.as_str() {
+        MANIFEST => MANIFEST_BYTES_MAX,
+        COMMAND_MANIFEST => command::MANIFEST_BYTES_MAX,
+        _ => return Ok(Vec::new()),
+    };
+    if input.bytes.is_none_or(|bytes| bytes > bytes_max) {
         return Ok(Vec::new());
     }
     let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
+    if input.field == COMMAND_MANIFEST {
+        let files: Vec<command::InputFile> = crate::body::parse(&manifest)?;
+        return Ok(files.iter().filter(|file| file.bytes > 0).map(|file| file.digest.to_string()).collect());
+    }
     let text = String::from_utf8_lossy(&manifest);
     let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());
     // Any other line made the job fail, and names no file.

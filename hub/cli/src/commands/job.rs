@@ -4,6 +4,7 @@ pub use super::change::Changes;
 pub use super::submit::Submit;
 
 use super::job_filters::Filters;
+use super::tasks::{self, logs::Selection};
 use super::{
     CommandResult, Session, blob, change, confirm, explain, is_interactive, job_output, logs, plan, plot, sweep, trace,
 };
@@ -50,16 +51,20 @@ pub enum Verb {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         timeout: Option<Duration>,
     },
-    /// Show a job's result; `-o json` prints the exact result document
-    #[command(
-        after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy"
-    )]
+    /// Show a job's result, or the table of a command's tasks so far; `-o json` prints the exact values
+    #[command(after_help = "Examples:
+  forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy
+  forge job result last -o csv         one row for each task of a command
+  forge job result last --failed       only the tasks that have failed")]
     Result {
         /// Job or sweep ID, name prefix, or `last`
         id: String,
-        /// Save the result document and the output files to this directory
+        /// Save the result document and the output files to this directory; for a command, the outputs of the tasks that succeeded
         #[arg(long, value_name = "DIR")]
         save: Option<PathBuf>,
+        /// Show, and save the outputs of, only the tasks of a command that have failed
+        #[arg(long)]
+        failed: bool,
     },
     /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
     #[command(after_help = "Examples:\n  forge job plot last values.svg")]
@@ -80,13 +85,24 @@ pub enum Verb {
         #[arg(long)]
         follow: bool,
     },
-    /// Show the error output of failed attempts
-    #[command(
-        after_help = "Examples:\n  forge job logs last        all failed attempts, oldest first\n  forge job logs j1842.17    failed attempts of one shard\n  forge job logs j1842.17.2  output of one attempt"
-    )]
+    /// Show what a command's tasks have printed, or the error output of another job's failed attempts
+    #[command(after_help = "Examples:
+  forge job logs last --follow    all tasks as they run, with the task before each line
+  forge job logs last --failed    only the tasks that have failed
+  forge job logs last --task 17   the stdout and stderr of one task, unchanged
+  forge job logs j1842.17.2       why an agent could not complete one attempt")]
     Logs {
         /// Job, shard or attempt ID
         id: String,
+        /// Show only this task, without prefixes
+        #[arg(long, value_name = "N", conflicts_with = "failed")]
+        task: Option<u32>,
+        /// Keep printing until the job finishes
+        #[arg(short, long)]
+        follow: bool,
+        /// Show only the tasks that have failed
+        #[arg(long)]
+        failed: bool,
     },
     /// Export a job as an OpenTelemetry trace
     #[command(after_help = "Examples:
@@ -146,18 +162,7 @@ pub enum Verb {
         id: String,
     },
     /// Resubmit a failed, cancelled or recalled job as a new job
-    #[command(after_help = "Examples:\n  forge job retry last --wait\n  forge job retry j1842 --deadline 4h")]
-    Retry {
-        /// Job or sweep ID, name prefix, or `last`
-        id: String,
-        #[command(flatten)]
-        after: super::after::After,
-        #[command(flatten)]
-        changes: Changes,
-        /// Wait for the new job to finish
-        #[arg(long)]
-        wait: bool,
-    },
+    Retry(change::Retry),
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
   forge job delete j1842
@@ -222,7 +227,9 @@ const SHARDS: &[Column<Shard>] = &[
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Show(IdArgument { id }) if ids::is_sweep(&id) => sweep::show(session, &id, None).await,
-        Verb::Result { id, save, .. } if ids::is_sweep(&id) => sweep::show(session, &id, save.as_deref()).await,
+        Verb::Result { id, save, failed: false } if ids::is_sweep(&id) => {
+            sweep::show(session, &id, save.as_deref()).await
+        }
         Verb::Cancel { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "cancel", reason).await,
         Verb::Pause { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "pause", reason).await,
         Verb::Resume { id } if ids::is_sweep(&id) => sweep::transition(session, &id, "resume", None).await,
@@ -236,10 +243,12 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
-        Verb::Result { id, save } => result(session, &id, save).await,
+        Verb::Result { id, save, failed } => result(session, &id, save, failed).await,
         Verb::Plot { id, file } => plot::run(session, &id, &file).await,
         Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
-        Verb::Logs { id } => logs::run(session, &id).await,
+        Verb::Logs { id, task, follow, failed } => {
+            logs::run(session, &id, Selection { task, follow, failed_only: failed }).await
+        }
         Verb::Trace { id, to } => match (id, to) {
             (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
             (None, to) => trace::follow(session, &to.unwrap_or_default()).await,
@@ -253,7 +262,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Set { id, changes } => change::set(session, &id, &changes).await,
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
-        Verb::Retry { id, after, changes, wait } => change::retry(session, &id, &after, &changes, wait).await,
+        Verb::Retry(options) => change::retry(session, &options).await,
         Verb::Delete { ids, inputs } => sweep::delete(session, ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
@@ -278,7 +287,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let job = watch::until_finished(session, id).await?;
     let code = exit_of_state(job.state);
     if code == Some(0) && request.save.is_some() {
-        return result(session, id, request.save).await;
+        return result(session, id, request.save, false).await;
     }
     if code == Some(0) && format.is_table() {
         job_output::print_without_result(session, &job);
@@ -343,11 +352,27 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
         return sweep::wait(session, id, None).await;
     }
     let id = ids::JOB.find(&session.client, id).await?;
-    watch::watch(session, &id).await
+    if session.global.output.is_json() { watch::watch(session, &id).await } else { finish(session, &id).await }
 }
 
-async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
+/// Waits for a job and prints it or, if it is a command, the table of its tasks.
+pub async fn finish(session: &Session, id: &str) -> CommandResult {
+    let job = watch::until_finished(session, id).await?;
+    if job.tasks.is_some() && session.global.output != Format::Id {
+        return tasks::finish(session, &job, None).await;
+    }
+    job_output::print(session, &job);
+    exit_of_state(job.state).ok_or_else(|| watch::timed_out(id))
+}
+
+async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
+    let job = get(session, id).await?;
+    let id = job.id.clone();
+    if job.tasks.is_some() {
+        return tasks::result(session, &job, failed_only, save.as_deref()).await;
+    } else if failed_only {
+        return Err(Failure::usage(format!("`--failed` needs a command job, but {id} is a `{}` job", job.kind)));
+    }
     if let Some(directory) = save {
         let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
         let file = directory.join(format!("{id}.json"));

@@ -1,6 +1,6 @@
 //! Filter options shared by `forge job list`, `wait` and `summary`.
 
-use super::submit;
+use super::job_options;
 use crate::client::{encode, path};
 use crate::fail::Failure;
 use crate::time::time;
@@ -38,7 +38,7 @@ pub struct Filters {
 impl Filters {
     /// Appends the filters to the query of `base`.
     pub fn apply(&self, base: &str) -> Result<String, Failure> {
-        let mut labels = submit::labels(&self.labels)?;
+        let mut labels = job_options::labels(&self.labels)?;
         labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [

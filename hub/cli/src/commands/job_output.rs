@@ -1,6 +1,6 @@
 //! Human-readable views of jobs: the detail view, the list and the progress line.
 
-use super::Session;
+use super::{Session, command_output};
 use crate::body::Body;
 use crate::output::{self, Column, Format, NONE, column, field, join, text, wide, with_symbol};
 use crate::spec_arguments;
@@ -44,6 +44,7 @@ const DETAILS: &[Column<View>] = &[
     column("name", |view| view.job.name.clone().unwrap_or_default()),
     column("labels", labels),
     field!("kind", job.kind),
+    column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
     column("parameters", parameters),
     column("inputs", inputs),
     column("after", dependencies),
@@ -53,7 +54,11 @@ const DETAILS: &[Column<View>] = &[
     column("error", |view| error(&view.job)),
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),
-    column("per shard", |view| join(&view.job.shard_resources, "", ToString::to_string)),
+    column("tasks", |view| {
+        join(view.job.tasks.filter(|tasks| tasks.total > 0), "", |tasks| command_output::counts(&tasks))
+    }),
+    column("per shard", |view| resources(&view.job, false)),
+    column("per task", |view| resources(&view.job, true)),
     column("elapsed", |view| elapsed(&view.job, view.now)),
     column("cost", |view| cost(&view.job)),
     column("verification", |view| verification(&view.job)),
@@ -106,6 +111,9 @@ pub fn progress_line(job: &Job) -> String {
     // Whole seconds only, since tenths would flicker.
     let elapsed = span(ms_since(&job.created_at, now()) / 1000 * 1000).replace(".0 s", " s");
     let eta = join(eta(job), "", |eta| format!(", {eta}"));
+    if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
+        return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
+    }
     format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
 }
 
@@ -131,7 +139,7 @@ fn elapsed(job: &Job, now: Timestamp) -> String {
 
 fn shards(job: &Job) -> String {
     let progress = &job.progress;
-    if progress.planned == 0 {
+    if progress.planned == 0 || job.tasks.is_some() {
         return String::new();
     }
     let mut text = format!("{}/{} done", grouped(progress.verified), grouped(progress.planned));
@@ -147,6 +155,10 @@ fn shards(job: &Job) -> String {
     text
 }
 
+fn resources(job: &Job, has_tasks: bool) -> String {
+    join(job.shard_resources.filter(|_| job.tasks.is_some() == has_tasks), "", |resources| resources.to_string())
+}
+
 fn cost(job: &Job) -> String {
     match (&*credits(&job.credits.spent), &*credits(&job.credits.escrow)) {
         ("0", "0") => String::new(),
@@ -160,8 +172,11 @@ fn labels(view: &View) -> String {
     join(&view.job.labels, " ", |(name, value)| format!("{name}={value}"))
 }
 
-/// Formats the spec as arguments for `forge submit`, omitting defaults.
+/// Formats the spec as arguments for `forge submit` or `forge run`, omitting defaults.
 fn parameters(view: &View) -> String {
+    if let Some(spec) = command_output::spec(&view.job) {
+        return wrapped(&command_output::options(&view.job, &spec));
+    }
     let spec = view.job.request.as_ref().and_then(|request| request.get("spec")).and_then(Value::as_object);
     join(spec, "", |spec| wrapped(&spec_arguments::pairs(&view.job.kind, spec)))
 }
@@ -231,7 +246,8 @@ fn outcome(job: &Job) -> String {
 fn verification(job: &Job) -> String {
     let wrong = job.wrong_results.filter(|count| *count > 0);
     let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
-    let Some(result) = &job.result else { return wrong.unwrap_or_default() };
+    // The tasks of a command are never computed twice.
+    let Some(result) = job.result.as_ref().filter(|_| job.tasks.is_none()) else { return wrong.unwrap_or_default() };
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
     let mut lines = vec![match checked {

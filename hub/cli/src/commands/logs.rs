@@ -1,11 +1,13 @@
-//! `forge job logs`: the error output of failed attempts.
+//! `forge job logs`: what the tasks of a command have printed, or the error output of another kind's failed attempts.
 
+use super::tasks::logs::{self, Selection};
 use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::fail::Failure;
 use crate::ids;
 use crate::output::{self, Column, field, join};
 use forge_api::event::{CloudEvent, EventData};
+use forge_api::job::Job;
 use forge_event::{LeaseId, ShardId};
 use serde::Serialize;
 use serde_json::json;
@@ -19,7 +21,7 @@ struct AttemptLog {
 
 const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent), field!("LOG", log)];
 
-pub async fn run(session: &Session, id: &str) -> CommandResult {
+pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandResult {
     let format = session.global.output;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let path = format!("/v1/shards/{job}.{shard}/attempts/{attempt}/log");
@@ -34,6 +36,17 @@ pub async fn run(session: &Session, id: &str) -> CommandResult {
         return Ok(0);
     }
     let id = ids::job_or_shard(&session.client, id).await?;
+    let shard = id.parse::<ShardId>().ok();
+    let job = shard.map_or(id.clone(), |shard| shard.job.to_string());
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
+    if job.tasks.is_some() {
+        let task = shard.map(|shard| shard.shard).or(selection.task);
+        return logs::run(session, &job, Selection { task, ..selection }).await;
+    }
+    if selection.task.is_some() || selection.follow {
+        let detail = format!("`--task` and `--follow` need a command job, but {} is a `{}` job", job.id, job.kind);
+        return Err(Failure::usage(detail).with_fix(format!("follow it with `forge job events {} --follow`", job.id)));
+    }
     let logs = attempt_logs(session, &id).await?;
     if logs.is_empty() && !format.is_json() {
         output::err(&format!("no logs for {id}: no failed attempt produced output"));

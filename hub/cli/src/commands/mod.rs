@@ -6,6 +6,7 @@ pub mod backup;
 pub mod blob;
 mod change;
 pub mod cluster;
+mod command_output;
 pub mod context;
 mod deletion;
 mod explain;
@@ -13,6 +14,7 @@ mod export_file;
 mod input_files;
 pub mod job;
 mod job_filters;
+mod job_options;
 pub mod job_output;
 pub mod key;
 pub mod ledger;
@@ -25,9 +27,11 @@ mod plot;
 pub mod project;
 pub mod provider;
 mod prune;
+pub mod run;
 mod serve;
 mod submit;
 mod sweep;
+mod tasks;
 mod trace;
 
 use crate::args::{Cli, Command, Global};
@@ -98,11 +102,13 @@ pub fn run(cli: Cli) -> CommandResult {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime
                 .map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
+            // It goes on to cancel its job after Ctrl-C.
+            let is_single_run = matches!(&remote, Command::Run(options) if options.is_single());
             runtime.block_on(async {
                 tokio::select! { biased;
                     // Polled first, so that commands with their own Ctrl-C handling take precedence.
                     done = run_with_client(global, remote) => done,
-                    _ = tokio::signal::ctrl_c() => Err(Failure::silent(INTERRUPTED)),
+                    _ = tokio::signal::ctrl_c(), if !is_single_run => Err(Failure::silent(INTERRUPTED)),
                 }
             })
         }
@@ -124,6 +130,7 @@ async fn run_with_client(global: Global, command: Command) -> CommandResult {
 
 async fn run_command(session: &Session, command: Command) -> CommandResult {
     match command {
+        Command::Run(options) => run::run(session, &options).await,
         Command::Submit(submit) => job::submit(session, submit).await,
         Command::Watch(argument) => job::watch(session, &argument.id).await,
         Command::Explain(argument) => explain::run(session, &argument.id).await,

@@ -1,6 +1,7 @@
 //! Builds a job submission from the arguments of `forge submit`.
 
 use super::after::After;
+use super::job_options::JobOptions;
 use super::{Session, input_files};
 use crate::body::to_json;
 use crate::fail::Failure;
@@ -9,10 +10,9 @@ use crate::{corrections, spec_arguments};
 use anyhow::Context as _;
 use bytesize::ByteSize;
 use clap::Args;
-use forge_api::submit::{JobRequest, LimitsRequest, RequirementsRequest, VerifyRequest};
+use forge_api::submit::{JobRequest, RequirementsRequest, VerifyRequest};
 use forge_api::{Code, Problem};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,24 +49,8 @@ pub struct Submit {
     pub each: Vec<String>,
     #[command(flatten)]
     pub after: After,
-    /// Job name
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Add a label (repeatable)
-    #[arg(long = "label", value_name = "K=V")]
-    pub labels: Vec<String>,
-    /// Priority from 0 to 9; each level doubles the job's share of its project's agents [default: 5]
-    #[arg(long)]
-    pub priority: Option<u8>,
-    /// Spending limit in credits; checked before each stage, and completed stages are still charged
-    #[arg(long, value_name = "CREDITS")]
-    pub max_credits: Option<String>,
-    /// Deadline relative to submission, e.g. 300s
-    #[arg(long, value_name = "DURATION")]
-    pub deadline: Option<String>,
-    /// Maximum attempts per shard before the job fails, from 1 to 100 [default: 5]
-    #[arg(long, value_name = "N")]
-    pub max_attempts: Option<u16>,
+    #[command(flatten)]
+    pub options: JobOptions,
     /// Shard size in cells, the kind's unit of work; does not affect the result
     #[arg(long, value_name = "N")]
     pub shard_cells: Option<u64>,
@@ -85,21 +69,12 @@ pub struct Submit {
     /// Scratch space to reserve for each shard, e.g. 20GiB [default: the kind's estimate]
     #[arg(long, value_name = "SIZE")]
     pub disk: Option<ByteSize>,
-    /// Restrict to agents in this region, e.g. eu; if repeated, any of the regions matches
-    #[arg(long = "region", value_name = "REGION")]
-    pub regions: Vec<String>,
-    /// Require this software on agents, e.g. ffmpeg-5.1; if repeated, all are required
-    #[arg(long)]
-    pub software: Vec<String>,
     /// Verification mode: none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]
     #[arg(long, value_name = "MODE")]
     pub verify: Option<String>,
     /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
-    /// Wait for credits and matching agents instead of failing
-    #[arg(long)]
-    pub allow_wait: bool,
     /// Wait for the job to finish
     #[arg(long)]
     pub wait: bool,
@@ -195,29 +170,19 @@ impl Submit {
         if self.spec.is_some() && !self.pairs.is_empty() {
             return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
+        let resources = RequirementsRequest {
+            cpu_class: self.cpu_class.clone(),
+            cpus: self.cpus,
+            gpu: self.gpu.clone(),
+            mem_bytes_min: self.mem.map(|size| size.as_u64()),
+            scratch_bytes_min: self.disk.map(|size| size.as_u64()),
+            ..RequirementsRequest::default()
+        };
         let options = JobRequest {
-            name: self.name.clone(),
             shard_cells: self.shard_cells,
-            requirements: Some(RequirementsRequest {
-                cpu_class: self.cpu_class.clone(),
-                cpus: self.cpus,
-                gpu: self.gpu.clone(),
-                mem_bytes_min: self.mem.map(|size| size.as_u64()),
-                scratch_bytes_min: self.disk.map(|size| size.as_u64()),
-                regions: Some(self.regions.clone()),
-                software: Some(self.software.clone()),
-            }),
             verify: self.verify.as_deref().map(verify).transpose()?,
-            limits: Some(LimitsRequest {
-                max_credits: self.max_credits.clone(),
-                deadline: self.deadline.clone(),
-                max_attempts: self.max_attempts,
-            }),
-            priority: self.priority,
-            labels: Some(labels(&self.labels)?),
             expect_plan: self.expect_plan.clone(),
-            allow_wait: self.allow_wait.then_some(true),
-            ..JobRequest::default()
+            ..self.options.request(resources)?
         };
         if let (Some(body), Some(Value::Object(options))) = (body.as_object_mut(), without_unset(to_json(&options))) {
             body.extend(options.into_iter().filter(|(name, _)| name != "kind"));
@@ -237,14 +202,6 @@ pub fn without_unset(value: Value) -> Option<Value> {
         }
         other => Some(other),
     }
-}
-
-pub fn labels(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
-    let read = |pair: &String| match pair.split_once('=') {
-        Some((name, value)) => Ok((name.to_string(), value.to_string())),
-        None => Err(Failure::usage(format!("invalid label `{pair}`; expected KEY=VALUE"))),
-    };
-    pairs.iter().map(read).collect()
 }
 
 fn verify(text: &str) -> Result<VerifyRequest, Failure> {

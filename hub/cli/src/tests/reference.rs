@@ -55,7 +55,10 @@ fn exit_codes_are_up_to_date() {
         (fail::UNAVAILABLE, "The hub is unreachable or overloaded; retry later"),
         (fail::VERIFICATION, "Log verification or the demo failed"),
         (fail::STORAGE_FAILED, "A node's storage failed; see stderr for recovery steps"),
-        (fail::TIMED_OUT, "`--timeout` expired"),
+        (fail::OUT_OF_MEMORY, "The program of `forge run` ran out of memory"),
+        (fail::TIMED_OUT, "`--timeout` expired, or the program of `forge run` exceeded its time limit"),
+        (fail::RUN_FAILED, "`forge run` without `--each` failed for a reason other than its program's exit"),
+        (fail::NOT_STARTED, "No agent could start the program of `forge run`"),
         (fail::INTERRUPTED, "Interrupted by Ctrl-C"),
     ];
     let mut text = String::from("## Exit codes\n\n| Code | Meaning |\n|---|---|\n");

@@ -1,0 +1,204 @@
+//! Catches the mistake that every new user makes: a command that needs something which its tasks will not get.
+//!
+//! Nothing is uploaded unless the user has named it, so these checks only say what to add.
+
+use super::inputs::{Inputs, default_name, relative};
+use super::options::Run;
+use crate::fail::Failure;
+use crate::output::{self, shell_word};
+use forge_adapters::command::{Pattern, is_name};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// What separates the words of a shell script.
+const SEPARATORS: [char; 11] = [' ', '\t', '\n', ';', '|', '&', '(', ')', '<', '"', '\''];
+
+struct Mistake {
+    detail: String,
+    fix: String,
+    /// False if the word may well mean something else, as in `make test` next to a folder named `test`.
+    is_certain: bool,
+}
+
+/// Returns `name` if `text` is `{name}`.
+pub fn placeholder(text: &str) -> Option<&str> {
+    text.strip_prefix('{')?.strip_suffix('}').filter(|name| is_name(name))
+}
+
+/// Rejects a command that names a local file which is not an input, and warns if it only may.
+///
+/// Other jobs can supply any file, so a job that `has_dependencies` is never rejected.
+pub fn check(
+    options: &Run,
+    inputs: &Inputs,
+    first_values: &BTreeMap<String, String>,
+    has_dependencies: bool,
+) -> Result<(), Failure> {
+    let outputs: Vec<Pattern> =
+        options.outputs.iter().filter_map(|text| Some(Pattern::new(&relative(text)?))).collect();
+    if let Some(path) = inputs.files.keys().find(|path| outputs.iter().any(|output| output.matches(path))) {
+        output::warn(&format!("`{path}` matches an output, but it is an input, which the program cannot overwrite"));
+    }
+    let checker = Checker { inputs, outputs, first_values, has_dependencies };
+    let mut warned = Vec::new();
+    for Mistake { detail, fix, is_certain } in checker.mistakes(&options.command) {
+        if is_certain && !has_dependencies {
+            return Err(Failure::usage(detail).with_fix(fix));
+        } else if !warned.contains(&detail) {
+            output::warn(&format!("{detail}; if the program needs it, {fix}"));
+            warned.push(detail);
+        }
+    }
+    Ok(())
+}
+
+struct Checker<'a> {
+    inputs: &'a Inputs,
+    outputs: Vec<Pattern>,
+    first_values: &'a BTreeMap<String, String>,
+    has_dependencies: bool,
+}
+
+impl Checker<'_> {
+    fn mistakes(&self, command: &[String]) -> Vec<Mistake> {
+        let Some((program, arguments)) = command.split_first() else { return Vec::new() };
+        let mut mistakes = Vec::from_iter(self.program(program));
+        for (before, argument) in command.iter().zip(arguments) {
+            let value = argument.split_once('=').map(|(_, value)| value);
+            mistakes.extend(self.word(argument).or_else(|| self.word(value?)));
+            // In a script, a word is too often something else for a folder to count, or for a file to be certain.
+            if before.starts_with('-') && before.ends_with('c') && argument.contains(SEPARATORS) {
+                let words = argument.split(SEPARATORS).filter(|word| !word.starts_with('/'));
+                let found = words.filter_map(|word| self.word(word)).filter(|mistake| mistake.is_certain);
+                mistakes.extend(found.map(|mistake| Mistake { is_certain: false, ..mistake }));
+            }
+        }
+        mistakes
+    }
+
+    fn program(&self, program: &str) -> Option<Mistake> {
+        let mistake = |detail: String, fix: String| Some(Mistake { detail, fix, is_certain: true });
+        let quoted = shell_word(program);
+        if !program.contains('/') {
+            let path = std::env::var_os("PATH").unwrap_or_default();
+            let is_installed = std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
+            return match (is_installed, self.inputs.files.contains_key(program), Path::new(program).is_file()) {
+                (false, true, _) => {
+                    mistake(format!("`{program}` is an input, not in the PATH"), format!("write ./{quoted}"))
+                }
+                (false, false, true) => {
+                    mistake(not_an_input(program, "file"), format!("add `--input {quoted}`, and write ./{quoted}"))
+                }
+                _ if program.contains(' ') => one_word(program),
+                _ => self.word(program).filter(|_| placeholder(program).is_some()),
+            };
+        }
+        match relative(program).map(|name| self.inputs.files.get(&name)) {
+            Some(Some(input)) if !input.is_executable => mistake(
+                format!("`{program}` is not executable"),
+                format!("run `chmod +x {quoted}`, or name its interpreter"),
+            ),
+            Some(None) if !Path::new(program).exists() && program.contains(' ') => one_word(program),
+            Some(None) if !Path::new(program).exists() && !program.contains('{') && !self.has_dependencies => {
+                mistake(format!("`{program}` is neither an input nor a local file"), "check the path".into())
+            }
+            _ => self.word(program),
+        }
+    }
+
+    fn word(&self, word: &str) -> Option<Mistake> {
+        let path = placeholder(word).and_then(|name| self.first_values.get(name)).map_or(word, String::as_str);
+        let (local, name) = (Path::new(path), relative(path));
+        let is_known = |name: &String| {
+            name.is_empty() || self.inputs.contains(name) || self.outputs.iter().any(|output| output.matches(name))
+        };
+        if name.as_ref().is_some_and(is_known) || !(local.is_file() || local.is_dir()) {
+            return None;
+        }
+        let (quoted, renamed) = (shell_word(word), default_name(path));
+        if let Some(name) = self.inputs.name_of(local).filter(|_| path == word) {
+            let detail = format!("tasks see `{path}` as `{name}`");
+            return Some(Mistake {
+                detail,
+                fix: format!("write ./{} in the command", shell_word(name)),
+                is_certain: true,
+            });
+        }
+        // Other absolute paths, such as /usr/bin/env, are probably meant to be the agent's.
+        let is_users = |folder: std::path::PathBuf| folder.parent().is_some() && local.starts_with(folder);
+        if renamed.is_empty() || local.is_absolute() && !std::env::current_dir().is_ok_and(is_users) {
+            return None;
+        }
+        let fix = match name {
+            None if path == word => {
+                format!("add `--input {quoted}`, and write ./{} in the command", shell_word(&renamed))
+            }
+            _ => format!("add `--input {quoted}`, or `--output {quoted}` if the program writes it"),
+        };
+        let detail = not_an_input(path, if local.is_file() { "file" } else { "folder" });
+        Some(Mistake { detail, fix, is_certain: local.is_file() && local.is_relative() })
+    }
+}
+
+fn not_an_input(path: &str, what: &str) -> String {
+    format!("the command names the local {what} `{path}`, which tasks cannot see")
+}
+
+fn one_word(program: &str) -> Option<Mistake> {
+    let fix = format!("remove the quotes, or use a shell: -- sh -c {}", shell_word(program));
+    Some(Mistake { detail: format!("`{program}` would be taken as the name of a program"), fix, is_certain: true })
+}
+
+/// Warns if data is waiting in a pipe or file on stdin, and returns whether it did.
+pub fn warn_about_stdin() -> bool {
+    use std::io::IsTerminal;
+    let stdin = std::io::stdin();
+    let has_data = !stdin.is_terminal() && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
+    if has_data {
+        output::warn("the program does not get this stdin; pass `--stdin` to send it, or redirect from /dev/null");
+    }
+    has_data
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the fixes, marking the uncertain ones with `?`. Tests run in the crate's folder.
+    fn fixes(options: &[&str], command: &[&str]) -> String {
+        let mut inputs = Inputs::default();
+        options.iter().for_each(|option| inputs.add_option(option).expect("an input"));
+        let first_values = [("f".into(), "README.md".into())].into();
+        let outputs = vec![Pattern::new("DECISIONS.md")];
+        let checker = Checker { inputs: &inputs, outputs, first_values: &first_values, has_dependencies: false };
+        let mistakes = checker.mistakes(&command.iter().map(ToString::to_string).collect::<Vec<_>>());
+        output::join(mistakes, "\n", |one| format!("{}{}", if one.is_certain { "" } else { "?" }, one.fix))
+    }
+
+    #[test]
+    fn local_files_need_an_input() {
+        for (options, command, expected) in [
+            (&[][..], &["cat", "./README.md"][..], "add `--input ./README.md`"),
+            (&[], &["cat", "--file=README.md"], "add `--input README.md`"),
+            (&[], &["cat", "{f}"], "add `--input '{f}'`"),
+            (&[], &["cat", "../README.md"], "add `--input ../README.md`, and write ./README.md"),
+            (&["../README.md"], &["cat", "../README.md"], "write ./README.md"),
+            (&[], &["make", "tests"], "?add `--input tests`"),
+            (&[], &["sh", "-c", "cd tests; wc <README.md"], "?add `--input README.md`"),
+            (&[], &["README.md"], "add `--input README.md`, and write ./README.md"),
+            (&["README.md"], &["./README.md"], "run `chmod +x"),
+            (&[], &["./missing"], "check the path"),
+            (&[], &["echo hi | wc"], "remove the quotes"),
+        ] {
+            let fixes = fixes(options, command);
+            assert!(fixes.starts_with(expected) && !fixes.contains('\n'), "{command:?}: {fixes}");
+        }
+    }
+
+    #[test]
+    fn inputs_outputs_and_system_paths_are_accepted() {
+        let command =
+            ["/bin/sh", "./README.md", "DECISIONS.md", "src", "src/main.rs", ".", "..", "/", "", "x=1", "{g}"];
+        assert_eq!(fixes(&["README.md", "src/main.rs"], &command), "");
+    }
+}

@@ -1,0 +1,71 @@
+//! `forge run`: the user's own program, once or for each combination of parameters.
+
+mod arguments;
+mod inputs;
+mod options;
+mod request;
+mod single;
+mod upload;
+
+pub use options::Run;
+
+use super::tasks::{self, Existing, Save};
+use super::{CommandResult, Session, job_output};
+use crate::body::Body;
+use crate::client::Request;
+use crate::fail::Failure;
+use crate::output::{self, Format};
+use crate::watch;
+use forge_api::Code;
+use forge_api::job::Job;
+use forge_api::readable::counted;
+use request::Prepared;
+use serde_json::Value;
+
+pub async fn run(session: &Session, options: &Run) -> CommandResult {
+    let format = session.global.output;
+    let after = options.after.resolve(&session.client).await?;
+    let Prepared { body, blobs, task_count } = request::prepare(options, after)?;
+    // A folder that cannot be created should not be discovered after hours of computing.
+    let save = options.save.as_deref().or(options.is_single().then_some(".".as_ref()));
+    let save = save.filter(|_| !options.outputs.is_empty());
+    let save = save.map(|folder| Save::new(folder, Existing::Replace(&options.outputs))).transpose()?;
+    let has_warned = options.ignores_stdin() && arguments::warn_about_stdin();
+    upload::all(session, blobs).await?;
+
+    if options.is_single() {
+        let done = single::run(session, options, &body, save).await;
+        // A slow producer may not have written anything the first time.
+        if options.ignores_stdin() && !has_warned {
+            arguments::warn_about_stdin();
+        }
+        return done;
+    }
+    let job = submit(session, &body).await?;
+    let id = &job.id;
+    if options.detach {
+        job_output::print(session, &job);
+        output::hint(format, &format!("follow it with `forge watch {id}` or `forge job logs {id} --follow`"));
+        return Ok(0);
+    }
+    match format {
+        Format::Id => output::out(&format!("{id}\n")),
+        _ => output::note(format, &format!("submitted {id} with {}", counted(task_count, "task"))),
+    }
+    let job = watch::until_finished(session, id).await?;
+    tasks::finish(session, &job, save).await
+}
+
+async fn submit(session: &Session, body: &Value) -> Result<Body<Job>, Failure> {
+    let job = session.client.json(Request::post("/v1/jobs", body)).await;
+    job.map_err(|failure| {
+        failure.with_fixes_from(|problem| match problem.code {
+            Code::Unschedulable => {
+                // The hub's own version of this suggestion names the JSON field.
+                let others = problem.fix.iter().filter(|fix| !fix.contains("allow_wait")).cloned();
+                others.chain(["pass `--allow-wait` to wait for a matching agent".into()]).collect()
+            }
+            _ => Vec::new(),
+        })
+    })
+}

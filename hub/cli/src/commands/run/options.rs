@@ -1,0 +1,143 @@
+//! The command line of `forge run`.
+
+use crate::commands::after::After;
+use crate::commands::job_options::JobOptions;
+use crate::commands::tasks::{Resources, size};
+use crate::output::Format;
+use bytesize::ByteSize;
+use clap::{ArgAction, Args};
+use std::path::PathBuf;
+
+const TASK: &str = "Each task";
+const JOB: &str = "The job";
+
+const HELP: &str = "{about}
+
+{usage-heading} forge run [OPTIONS] -- COMMAND [ARGUMENT]...
+
+Examples:
+  One task per row of a CSV file that has a column `rate`, and a table of the results:
+    forge run --each params.csv --input sim.py -- python3 sim.py --rate {rate}
+  A grid of 300 tasks, with the table as CSV:
+    forge run --each rate=0.1,0.2,0.5 --each seed=1..100 --input sim -o csv -- ./sim {rate} {seed}
+  One task per file, keeping what it writes:
+    forge run --each 'scan=@scans/*.tif' --output '{scan.stem}.json' --save results -- ocr {scan}
+  Once, like a local command, with its output, files and exit code:
+    forge run --input src --output app --cpus 8 -- cc -o app src/main.c
+
+A task sees only its inputs and the programs installed on the agent. If its last line of stdout is a JSON
+object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
+{NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, use sh -c '...'.
+By default, a task has 1 core, 1 GiB of memory, 1 hour and no network.
+
+{all-args}
+
+Afterwards: forge job logs last | forge job result last -o csv | forge job retry last --failed
+Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
+124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.
+";
+
+#[derive(Args)]
+#[command(help_template = HELP, disable_help_flag = true, disable_version_flag = true, arg_required_else_help = true)]
+pub struct Run {
+    /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of
+    /// stdin); repeat for a grid
+    #[arg(long, value_name = "VALUES")]
+    pub each: Vec<String>,
+    /// Files or folders that every task gets, read-only; '{NAME}' gives each task the file that its row names
+    #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
+    pub inputs: Vec<String>,
+    /// A file, folder or glob that the program writes and you want to keep (repeatable)
+    #[arg(long = "output", value_name = "PATH")]
+    pub outputs: Vec<String>,
+    /// Download the outputs to this folder [default without --each: the current folder]
+    #[arg(long, value_name = "DIR", requires = "outputs")]
+    pub save: Option<PathBuf>,
+    /// Submit the job and return at once
+    #[arg(long, conflicts_with = "save")]
+    pub detach: bool,
+    /// Format of the table
+    // This replaces the global option, whose long name is taken.
+    #[arg(
+        id = "output",
+        short = 'o',
+        long = "format",
+        value_name = "FORMAT",
+        global = true,
+        value_enum,
+        default_value_t
+    )]
+    _format: Format,
+    /// Print help
+    // The long form would take several screens.
+    #[arg(short, long, action = ArgAction::HelpShort)]
+    help: Option<bool>,
+
+    #[command(flatten, next_help_heading = TASK)]
+    pub resources: Resources,
+    /// Run a task that is out of memory again with twice as much, up to this
+    #[arg(long, value_name = "SIZE", value_parser = size, help_heading = TASK)]
+    pub max_memory: Option<ByteSize>,
+    /// Run a task that fails up to this many more times [default: 0]
+    #[arg(long, value_name = "N", help_heading = TASK)]
+    pub retries: Option<u16>,
+    /// Set an environment variable, or pass on your own (repeatable)
+    #[arg(long, value_name = "NAME[=VALUE]", help_heading = TASK)]
+    pub env: Vec<String>,
+    /// Read stdin to its end, and pass it to the program
+    #[arg(long, help_heading = TASK)]
+    pub stdin: bool,
+    /// Allow network access
+    #[arg(long, help_heading = TASK)]
+    pub network: bool,
+    /// How much of stdout and of stderr to keep [default: 1MiB, or 256MiB without --each]
+    #[arg(long, value_name = "SIZE", help_heading = TASK)]
+    pub log_limit: Option<ByteSize>,
+    /// Derive each task's {seed} from this number [default: 0]
+    #[arg(long, value_name = "N", help_heading = TASK)]
+    pub seed: Option<u64>,
+    /// The program has no side effects, so a slow task may also be started on a second agent
+    #[arg(long, help_heading = TASK)]
+    pub deterministic: bool,
+
+    #[command(flatten, next_help_heading = JOB)]
+    pub after: After,
+    /// Stop once this many tasks have failed
+    #[arg(long, value_name = "N", help_heading = JOB)]
+    pub max_failures: Option<u64>,
+    #[command(flatten, next_help_heading = JOB)]
+    pub job: JobOptions,
+
+    /// The program and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND", hide = true)]
+    pub command: Vec<String>,
+}
+
+impl Run {
+    /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
+    pub fn is_single(&self) -> bool {
+        self.each.is_empty() && !self.detach
+    }
+
+    /// Returns whether no option reads stdin.
+    pub fn ignores_stdin(&self) -> bool {
+        !self.stdin && self.each.iter().all(|each| each != "-" && !each.ends_with("=-"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::args::{Cli, Command};
+    use crate::output::Format;
+    use clap::Parser;
+
+    #[test]
+    fn output_names_a_file_and_the_format_is_still_global() {
+        for line in ["forge run --output a.png -o json -- x -o y", "forge -o json run --output a.png -- x -o y"] {
+            let cli = Cli::try_parse_from(line.split(' ')).expect(line);
+            let Command::Run(run) = cli.command else { panic!("{line}") };
+            assert_eq!(cli.global.output, Format::Json, "{line}");
+            assert_eq!((run.outputs.join(" "), run.command.join(" ")), ("a.png".into(), "x -o y".into()));
+        }
+    }
+}

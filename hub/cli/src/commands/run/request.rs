@@ -1,0 +1,303 @@
+//! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
+
+use super::arguments;
+use super::inputs::{self, Inputs};
+use super::options::Run;
+use super::upload::{self, Blobs};
+use crate::body::to_json;
+use crate::commands::submit::without_unset;
+use crate::each::Each;
+use crate::fail::{Failure, USAGE};
+use crate::output::{Format, join};
+use bytes::Bytes;
+use clap::ValueEnum;
+use forge_adapters::command::{self, Axis, Spec, Table};
+use forge_api::dependency::DependencyRequest;
+use forge_api::submit::JobRequest;
+use forge_event::ProjectId;
+use forge_projections::FieldFault;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A longer list of values travels as a table, because the size of a spec is limited.
+const INLINE_BYTES_MAX: usize = 2048;
+/// The input that holds what `--stdin` has read.
+const STDIN: &str = ".forge-stdin";
+
+pub struct Prepared {
+    pub body: Value,
+    pub blobs: Blobs,
+    pub task_count: u64,
+}
+
+/// The axes of a job, and the files that they need.
+#[derive(Default)]
+struct Grid {
+    axes: Vec<Axis>,
+    /// The contents of the axes that are tables.
+    tables: Vec<Bytes>,
+    file_parameters: Vec<String>,
+    /// The first value of each parameter that may be the name of a file.
+    first_values: BTreeMap<String, String>,
+}
+
+pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
+    check_options(options)?;
+    let (mut inputs, mut grid, mut blobs) = (Inputs::new(&options.outputs), Grid::default(), Blobs::default());
+    let mut per_task = BTreeSet::new();
+    for text in &options.inputs {
+        match arguments::placeholder(text) {
+            Some(name) => drop(per_task.insert(name)),
+            None => inputs.add_option(text)?,
+        }
+    }
+    for text in &options.each {
+        grid.add(text, &per_task, &mut inputs, &mut blobs)?;
+    }
+    if let Some(name) = per_task.iter().find(|name| grid.file_parameters.iter().all(|known| known != *name)) {
+        let failure = Failure::usage(format!("`--input {{{name}}}`: no table or list has a parameter named `{name}`"));
+        return Err(failure.with_fix("use the name of a column whose values are the paths of files or folders"));
+    }
+    let mut spec = spec(options, &grid)?;
+    let tables: Vec<&[u8]> = grid.tables.iter().map(|table| &table[..]).collect();
+    let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
+    let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
+    arguments::check(options, &inputs, &grid.first_values, after.is_some())?;
+
+    if options.stdin {
+        inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
+        spec.argv.splice(..0, ["sh".into(), "-c".into(), format!("exec \"$@\" < {STDIN}"), "sh".into()]);
+    }
+    let mut body = body(options, after)?;
+    body["spec"] = to_json(&spec);
+    let checked = forge_api::submit::read(&body, ProjectId::default(), &forge_adapters::Registry);
+    checked.map_err(|faults| rejected(options, faults))?;
+
+    // Reading the inputs can take minutes, so it comes last.
+    if !inputs.files.is_empty() {
+        let manifest = serde_json::to_vec(&blobs.add_inputs(&inputs)?).expect("a manifest serializes to JSON");
+        body["spec"]["inputs"] = blobs.add("inputs.json", manifest.into()).to_string().into();
+    }
+    Ok(Prepared { body, blobs, task_count })
+}
+
+fn check_options(options: &Run) -> Result<(), Failure> {
+    if let Some(format) = options.outputs.iter().find(|output| Format::from_str(output, false).is_ok()) {
+        let fix = format!("use `-o {format}` for the format of the table, or `--output ./{format}` for such a file");
+        return Err(Failure::usage("in `forge run`, `--output` names a file that the program writes").with_fix(fix));
+    }
+    let readers = options.each.iter().filter(|each| *each == "-" || each.ends_with("=-")).count();
+    match readers + usize::from(options.stdin) {
+        0 | 1 => Ok(()),
+        _ => Err(Failure::usage("only one option can read stdin").with_fix("write the values to a CSV file")),
+    }
+}
+
+impl Grid {
+    /// Adds one `--each`, and the files that it names. `per_task` has the parameters that `--input` names.
+    fn add(
+        &mut self,
+        text: &str,
+        per_task: &BTreeSet<&str>,
+        inputs: &mut Inputs,
+        blobs: &mut Blobs,
+    ) -> Result<(), Failure> {
+        match Each::parse(text)? {
+            Each::Range { name, from, to, step } => {
+                self.axes.push(Axis::Range { name, from, to, step: step.unsigned_abs() })
+            }
+            Each::Values { name, values } => {
+                self.add_parameter(&name, &mut values.iter().map(String::as_str), per_task, inputs)?;
+                self.add_values(name, values, blobs);
+            }
+            Each::Files { name, paths } => {
+                let values = inputs::names_of_matches(&paths);
+                paths.iter().zip(&values).try_for_each(|(path, value)| inputs.add(path, value, false))?;
+                self.file_parameters.push(name.clone());
+                self.add_values(name, values, blobs);
+            }
+            Each::Table { source, csv } => {
+                let table = Table::parse(&csv).map_err(|fault| {
+                    Failure::new(USAGE, fault.code, format!("{source}: {}", fault.detail)).with_fix(fault.fix)
+                })?;
+                for (column, name) in table.columns().iter().enumerate() {
+                    let mut values = (0..table.row_count()).filter_map(|row| table.row(row).nth(column));
+                    self.add_parameter(name, &mut values, per_task, inputs)?;
+                }
+                self.add_table(&source, csv, blobs);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the files that a parameter's values name, if `--input` asks for that.
+    fn add_parameter(
+        &mut self,
+        name: &str,
+        values: &mut dyn Iterator<Item = &str>,
+        per_task: &BTreeSet<&str>,
+        inputs: &mut Inputs,
+    ) -> Result<(), Failure> {
+        if !per_task.contains(name) {
+            self.first_values.extend(values.next().map(|value| (name.into(), value.into())));
+            return Ok(());
+        }
+        let mut seen = BTreeSet::new();
+        for (row, value) in (1u64..).zip(values).filter(|(_, value)| seen.insert(*value)) {
+            let context = format!("row {row} of `{name}`");
+            // The program gets the value as it is written, so the file must have that very path.
+            command::check_path(value).map_err(|why| {
+                let fix = "write paths relative to the current folder, such as `data/a.txt`";
+                Failure::usage(format!("{context}: {value:?} {why}")).with_fix(fix)
+            })?;
+            inputs.add(value, value, false).map_err(|failure| failure.with_context(&context))?;
+        }
+        self.file_parameters.push(name.into());
+        Ok(())
+    }
+
+    fn add_values(&mut self, name: String, values: Vec<String>, blobs: &mut Blobs) {
+        // A table would accept an invalid name by changing it.
+        if values.iter().map(|value| value.len() + 3).sum::<usize>() <= INLINE_BYTES_MAX || !command::is_name(&name) {
+            return self.axes.push(Axis::Values { name, values });
+        }
+        let rows = join(&values, "", |value| format!("\"{}\"\n", value.replace('"', "\"\"")));
+        self.add_table(&format!("{name}.csv"), format!("{name}\n{rows}").into(), blobs);
+    }
+
+    fn add_table(&mut self, name: &str, csv: Vec<u8>, blobs: &mut Blobs) {
+        let csv = Bytes::from(csv);
+        self.axes.push(Axis::Table { table: blobs.add(name, csv.clone()) });
+        self.tables.push(csv);
+    }
+}
+
+fn spec(options: &Run, grid: &Grid) -> Result<Spec, Failure> {
+    let default = Spec::default();
+    let log_limit = if options.each.is_empty() { command::LOG_BYTES_MAX } else { default.log_limit };
+    Ok(Spec {
+        argv: options.command.clone(),
+        each: grid.axes.clone(),
+        inputs: None,
+        file_parameters: grid.file_parameters.clone(),
+        outputs: options.outputs.clone(),
+        env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
+        time_limit: options.resources.time_limit().unwrap_or(default.time_limit),
+        retries: options.retries.unwrap_or(default.retries),
+        max_failures: options.max_failures,
+        max_memory: options.max_memory.map(|size| size.as_u64()),
+        network: options.network,
+        deterministic: options.deterministic,
+        seed: options.seed.unwrap_or(default.seed),
+        log_limit: options.log_limit.map_or(log_limit, |size| size.as_u64()),
+    })
+}
+
+fn variable(text: &str) -> Result<(String, String), Failure> {
+    if let Some((name, value)) = text.split_once('=') {
+        return Ok((name.into(), value.into()));
+    }
+    let value = std::env::var(text).map_err(|error| {
+        Failure::usage(format!("`--env {text}`: {error}")).with_fix(format!("give it a value: `--env {text}=VALUE`"))
+    })?;
+    // Only what the user has typed can contain placeholders.
+    Ok((text.into(), escape_braces(&value)))
+}
+
+/// Doubles every opening brace, and the closing brace that belongs to it.
+fn escape_braces(text: &str) -> String {
+    let (mut escaped, mut open) = (String::new(), 0usize);
+    for c in text.chars() {
+        escaped.push(c);
+        if c == '{' || (c == '}' && open > 0) {
+            escaped.push(c);
+            open = if c == '{' { open + 1 } else { open - 1 };
+        }
+    }
+    escaped
+}
+
+/// Returns the request without its spec.
+fn body(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Value, Failure> {
+    let request = options.job.request(options.resources.requirements())?;
+    let request = JobRequest { kind: command::KIND.into(), after, ..request };
+    Ok(without_unset(to_json(&request)).unwrap_or_default())
+}
+
+/// Reports faults in terms of the options that caused them.
+fn rejected(options: &Run, faults: Vec<FieldFault>) -> Failure {
+    let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
+    let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);
+    let mut fixes: Vec<String> = faults.into_iter().filter_map(|fault| fault.fix).collect();
+    fixes.dedup();
+    fixes.into_iter().fold(failure, Failure::with_fix)
+}
+
+/// Returns the option that sets the field at a JSON pointer.
+fn option_at(options: &Run, pointer: &str) -> String {
+    let mut names = pointer.split('/').skip_while(|name| matches!(*name, "" | "spec" | "requirements" | "limits"));
+    let (field, index) = (names.next().unwrap_or("argv"), names.next().and_then(|index| index.parse::<usize>().ok()));
+    let option = match field {
+        "argv" => return "the command".into(),
+        "inputs" | "file_parameters" => "input".into(),
+        "outputs" | "labels" | "regions" => field.trim_end_matches('s').into(),
+        "mem_bytes_min" => "memory".into(),
+        "scratch_bytes_min" => "disk".into(),
+        _ => field.replace('_', "-"),
+    };
+    match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
+        Some(each) => format!("`--each {}`", forge_adapters::faults::excerpt(each)),
+        None => format!("`--{option}`"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{Cli, Command};
+    use clap::Parser;
+    use serde_json::json;
+
+    fn prepared(line: &str) -> Result<Prepared, String> {
+        let cli = Cli::try_parse_from(["forge", "run"].into_iter().chain(line.split(' '))).expect(line);
+        let Command::Run(options) = cli.command else { panic!("{line}") };
+        prepare(&options, None).map_err(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn options_map_to_request_fields() {
+        let line = "--each a=x,y --each n=1..9..2 --gpu 2 --memory 2GiB --time-limit 1h30m --env A={a} -- echo {n}";
+        let Prepared { body, task_count, .. } = prepared(line).expect("valid options");
+        assert_eq!(task_count, 10);
+        assert_eq!(body["requirements"], json!({"gpu": "any:2", "mem_bytes_min": 2u64 << 30}));
+        let each = json!([{"name": "a", "values": ["x", "y"]}, {"name": "n", "from": 1, "to": 9, "step": 2}]);
+        assert_eq!((&body["spec"]["each"], &body["spec"]["time_limit"]), (&each, &json!("90m")));
+    }
+
+    #[test]
+    fn long_list_becomes_a_table() {
+        let Prepared { body, task_count, .. } = prepared("--each n=00001..20000 -- echo {n}").expect("valid options");
+        assert!(task_count == 20_000 && body["spec"]["each"][0]["table"].is_string(), "{task_count} tasks: {body}");
+    }
+
+    #[test]
+    fn rejection_names_the_option() {
+        for (line, expected) in [
+            ("--each rate=1,2 -- echo {rat}", "unknown-placeholder: the command: "),
+            ("--each a=1 --each a=2 -- true", "`--each a=2`: "),
+            ("--output ../x -- true", "`--output`: "),
+            ("--output json -- true", "names a file"),
+            ("--priority 10 -- true", "`--priority`: "),
+            ("--each f=Cargo.toml,nothing --input {f} -- true", "row 2 of `f`: cannot read"),
+            ("--input {f} -- true", "no table or list"),
+        ] {
+            let failure = prepared(line).err().unwrap_or_default();
+            assert!(failure.contains(expected), "{line}: {failure}");
+        }
+    }
+
+    #[test]
+    fn inherited_variable_has_no_placeholders() {
+        assert_eq!(escape_braces("}{a:{b}}}"), "}{{a:{{b}}}}}");
+    }
+}

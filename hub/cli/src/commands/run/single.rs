@@ -1,0 +1,245 @@
+//! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
+
+use super::Run;
+use crate::client::Request;
+use crate::commands::tasks::{self, LogReader, Save};
+use crate::commands::{CommandResult, Session};
+use crate::fail::{Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
+use crate::output::{self, Format};
+use crate::watch;
+use anyhow::Context as _;
+use forge_api::job::{Job, JobState};
+use forge_api::readable::bytes;
+use forge_api::requests::ReasonRequest;
+use forge_api::task::{Cause, Task, TaskState};
+use forge_api::task_log::LogStream;
+use serde_json::Value;
+use std::io::{ErrorKind, IsTerminal};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+/// The pause between two reads of a quiet task doubles from the first to the second.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(800);
+/// How long a job waits before the user is told why, on a terminal and elsewhere.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
+const EXPLAIN_IN_SCRIPT_AFTER: Duration = Duration::from_secs(30);
+/// The exit codes of a process that was killed by SIGPIPE and by SIGTERM.
+const BROKEN_PIPE: u8 = 141;
+const TERMINATED: u8 = 143;
+
+/// Submits the job and relays its task. Whatever would have killed a local program cancels the job.
+pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Save>) -> CommandResult {
+    // A signal during the submission is handled right after it, when there is a job to cancel.
+    let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
+    let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
+    let id = super::submit(session, body).await?.into_inner().id;
+    let done = tokio::select! { biased;
+        _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
+        _ = terminate.recv() => Err(Failure::silent(TERMINATED)),
+        done = follow(session, options, &id, save) => done,
+    };
+    let exit = match done {
+        Err(failure) if [INTERRUPTED, TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
+        Err(failure) if failure.is_retryable() => {
+            return Err(
+                failure.with_fix(format!("the job goes on; reattach with `forge job logs {id} --task 0 --follow`"))
+            );
+        }
+        done => return done,
+    };
+    let reason = ReasonRequest { reason: Some("forge run was interrupted".into()) };
+    let cancelled = tokio::select! { biased;
+        _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
+        cancelled = session.client.send(Request::post(format!("/v1/jobs/{id}/cancel"), &reason)) => cancelled,
+    };
+    match cancelled {
+        Ok(_) if exit != BROKEN_PIPE => output::note(session.global.output, &format!("cancelled {id}")),
+        // A conflict means that the job has just finished.
+        Err(failure) if failure.exit != crate::fail::CONFLICT => {
+            output::warn(&format!("{id} may still be running; cancel it with `forge job cancel {id}`"));
+        }
+        _ => {}
+    }
+    Ok(exit)
+}
+
+async fn follow(session: &Session, options: &Run, id: &str, save: Option<Save>) -> CommandResult {
+    let format = session.global.output;
+    // Any other format asks for the task's row in place of its output.
+    let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
+    let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream)).collect();
+    let job = relay_until_finished(session, id, &mut relays).await?;
+    if format == Format::Id {
+        output::out(&format!("{id}\n"));
+    }
+    if job.tasks.is_none_or(|tasks| tasks.total == 0) {
+        return Err(job_failure(&job));
+    }
+    if !format.is_table() && format != Format::Id {
+        tasks::print_rows(session, &job, false).await?;
+    }
+    let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/0"))).await?;
+    if let Some(mut save) = save {
+        save.add(session, id, std::slice::from_ref(&task)).await?;
+        save.finish(id)?;
+    }
+    let code = exit_code(&job, &task)?;
+    let expects_repeats = options.retries.is_some() || options.max_memory.is_some();
+    let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
+    // A pipeline must not take a damaged result for a good one.
+    if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {
+        let detail = format!("{id} succeeded, but its stdout was not relayed exactly");
+        return Err(Failure::new(RUN_FAILED, "incomplete-output", detail)
+            .with_fix("have the program write to a file, and name that with `--output`"));
+    }
+    Ok(code)
+}
+
+async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
+    let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
+    let (mut explain_at, mut interval) = (Some(Instant::now() + patience), POLL_INTERVAL_MIN);
+    loop {
+        let job = watch::poll_once(session, id, interval).await?.into_inner();
+        interval = (2 * interval).min(POLL_INTERVAL_MAX);
+        if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
+        {
+            output::note(session.global.output, &format!("{id} is waiting: {}", reason.text));
+            explain_at = None;
+        }
+        let mut has_more = job.tasks.is_some_and(|tasks| tasks.total > 0);
+        while has_more {
+            has_more = false;
+            for relay in relays.iter_mut() {
+                has_more |= relay.step(session, job.state.is_final()).await?;
+            }
+        }
+        if job.state.is_final() {
+            return Ok(job);
+        }
+    }
+}
+
+/// Returns the program's exit code, or the failure that takes its place.
+fn exit_code(job: &Job, task: &Task) -> CommandResult {
+    let failure = |exit: u8, cause: Cause| {
+        let detail = task.detail.as_deref().unwrap_or("the task failed");
+        Failure::new(exit, &cause.name().replace('_', "-"), format!("{}: {detail}", job.id))
+    };
+    match (task.state, task.cause) {
+        (TaskState::Succeeded, _) => Ok(0),
+        (_, None) => Err(job_failure(job)),
+        (_, Some(Cause::Exit)) => Ok(task.exit_code.filter(|code| *code != 0).unwrap_or(RUN_FAILED)),
+        (_, Some(Cause::Signal)) => {
+            failure(RUN_FAILED, Cause::Signal).print(Format::Table);
+            Ok(task.signal.and_then(|signal| signal.checked_add(128)).unwrap_or(RUN_FAILED))
+        }
+        (_, Some(cause @ Cause::Timeout)) => Err(failure(TIMED_OUT, cause).with_fix("raise `--time-limit`")),
+        (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause).with_fix("raise `--memory`")),
+        (_, Some(cause @ Cause::OutOfDisk)) => Err(failure(RUN_FAILED, cause).with_fix("raise `--disk`")),
+        (_, Some(cause @ Cause::NotStarted)) => Err(failure(NOT_STARTED, cause)),
+        (_, Some(cause)) => Err(failure(RUN_FAILED, cause)),
+    }
+}
+
+/// Describes a job that ended before its task did.
+fn job_failure(job: &Job) -> Failure {
+    match job.error.as_ref().filter(|_| job.state != JobState::Cancelled) {
+        Some(error) => Failure::new(RUN_FAILED, &error.code, format!("{}: {}", job.id, error.detail)),
+        None => Failure::new(RUN_FAILED, "cancelled", format!("{} was cancelled", job.id)),
+    }
+}
+
+/// Copies one of the task's streams to ours.
+struct Relay {
+    stream: LogStream,
+    reader: LogReader,
+    shown: Shown,
+    /// Whether some bytes were not kept.
+    has_gap: bool,
+    /// Whether the output of an earlier attempt was followed by different output.
+    has_repeat: bool,
+}
+
+impl Relay {
+    fn new(id: &str, stream: LogStream) -> Relay {
+        let reader = LogReader::new(id, 0, stream);
+        Relay { stream, reader, shown: Shown::default(), has_gap: false, has_repeat: false }
+    }
+
+    /// Relays one chunk, and returns whether there is more to read at once.
+    async fn step(&mut self, session: &Session, is_final: bool) -> Result<bool, Failure> {
+        let part = self.reader.next(&session.client).await?;
+        if part.is_restart {
+            self.shown.restart();
+        }
+        let is_at_end = is_final && !part.has_more;
+        let Some(unseen) = self.shown.unseen(&part.bytes).filter(|_| !(is_at_end && self.shown.is_replaying())) else {
+            output::warn(&format!("the task was run again, and its {} starts over", self.stream.name()));
+            (self.shown, self.has_repeat) = (Shown::default(), true);
+            self.reader.seek(0);
+            return Ok(true);
+        };
+        if part.omitted_bytes > 0 {
+            let (omitted, stream) = (bytes(part.omitted_bytes), self.stream.name());
+            output::warn(&format!("{omitted} of {stream} omitted here, because it exceeds `--log-limit`"));
+            self.has_gap = true;
+        }
+        match output::relay(self.stream, unseen) {
+            Ok(()) => Ok(part.has_more),
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(Failure::silent(BROKEN_PIPE)),
+            Err(error) => Err(Failure::new(RUN_FAILED, "output", format!("failed to write to stdout: {error}"))),
+        }
+    }
+}
+
+/// What has been relayed of a stream. A task that is run again after losing its agent usually prints the same, which
+/// must not appear twice.
+#[derive(Default)]
+struct Shown {
+    bytes: blake3::Hasher,
+    /// What a new attempt has printed, until it has caught up.
+    replay: Option<blake3::Hasher>,
+}
+
+impl Shown {
+    fn restart(&mut self) {
+        self.replay = (self.bytes.count() > 0).then(blake3::Hasher::new);
+    }
+
+    fn is_replaying(&self) -> bool {
+        self.replay.is_some()
+    }
+
+    /// Returns the part of the next bytes that is new, or `None` if the attempts have printed different things.
+    fn unseen<'b>(&mut self, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
+        if let Some(replay) = &mut self.replay {
+            let (repeated, rest) =
+                bytes.split_at((self.bytes.count() - replay.count()).min(bytes.len() as u64) as usize);
+            if replay.update(repeated).count() == self.bytes.count() {
+                (replay.finalize() == self.bytes.finalize()).then_some(())?;
+                self.replay = None;
+            }
+            bytes = rest;
+        }
+        self.bytes.update(bytes);
+        Some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_attempt_continues_where_the_first_stopped() {
+        let mut shown = Shown::default();
+        assert_eq!(shown.unseen(b"one two"), Some(&b"one two"[..]));
+        shown.restart();
+        assert_eq!((shown.unseen(b"one "), shown.is_replaying()), (Some(&b""[..]), true));
+        assert_eq!((shown.unseen(b"two six"), shown.is_replaying()), (Some(&b" six"[..]), false));
+        shown.restart();
+        assert_eq!(shown.unseen(b"one two ten"), None);
+    }
+}

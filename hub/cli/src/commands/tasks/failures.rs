@@ -1,0 +1,113 @@
+//! What is printed below a table of tasks: the counts, the failures by cause, and the command that retries them.
+
+use super::log_reader::{LogReader, text};
+use super::rows;
+use crate::client::Request;
+use crate::commands::{Session, command_output};
+use crate::fail::Failure;
+use crate::output::{self, join};
+use forge_api::job::{Job, JobState};
+use forge_api::readable::{counted, credits};
+use forge_api::task::{Cause, FailureGroup, Task};
+use forge_api::task_log::LogStream;
+use std::time::Duration;
+
+/// Maximum number of causes that are shown, and of tasks that are named for each.
+const GROUPS_MAX: usize = 8;
+const EXAMPLES_MAX: usize = 5;
+/// How much of the end of stderr is shown for each cause.
+const EXCERPT_BYTES_MAX: u64 = 1024;
+const EXCERPT_LINES_MAX: usize = 3;
+
+/// Prints to stderr, unless the format is JSON.
+pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
+    if session.global.output.is_json() {
+        return Ok(());
+    }
+    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
+    let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
+    let state = if job.state.is_final() { job.state.to_string() } else { format!("is {}", job.state) };
+    output::err(&format!("{id} {state}{counts}; {} credits", credits(&job.credits.spent)));
+    // Failed tasks speak for themselves, unless they have stopped the others.
+    let is_explained = job.state == JobState::Cancelled || (tasks.failed > 0 && tasks.cancelled == 0);
+    if let Some(error) = job.error.as_ref().filter(|_| !is_explained) {
+        output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
+    }
+    let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
+    let mut examples = Vec::new();
+    for group in groups.iter().take(GROUPS_MAX) {
+        output::err(&format!("  {}", heading(group)));
+        let Some(first) = group.tasks.first() else { continue };
+        let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
+        end_of_stderr(session, id, &task).await?.iter().for_each(|line| output::err(&format!("    | {line}")));
+        examples.push(task);
+    }
+    let shown: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
+    if tasks.failed > shown {
+        output::err(&format!("  and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
+    }
+    if tasks.failed > 0 {
+        output::err(&format!("Logs:   forge job logs {id} --failed"));
+    }
+    if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
+        output::err(&format!("Retry:  forge job retry {id} --failed{} --wait", larger_limits(job, &examples)));
+    }
+    Ok(())
+}
+
+/// Formats a group as `2 tasks (3, 17): exited with code 1`.
+fn heading(group: &FailureGroup) -> String {
+    let named = join(group.tasks.iter().take(EXAMPLES_MAX), ", ", ToString::to_string);
+    let more = if group.count > group.tasks.len().min(EXAMPLES_MAX) as u64 { ", …" } else { "" };
+    format!("{} ({named}{more}): {}", counted(group.count, "task"), output::escaped_line(&group.detail))
+}
+
+async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<String>, Failure> {
+    let Some(bytes) = task.stderr_bytes.filter(|bytes| *bytes > 0) else { return Ok(Vec::new()) };
+    let mut reader = LogReader::new(id, task.task, LogStream::Stderr);
+    reader.seek(bytes.saturating_sub(EXCERPT_BYTES_MAX));
+    let end = text(&reader.next(&session.client).await?.bytes);
+    let lines: Vec<&str> = end.lines().filter(|line| !line.trim().is_empty()).collect();
+    Ok(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].iter().map(ToString::to_string).collect())
+}
+
+/// Returns the options that double the limits which these tasks have exceeded.
+fn larger_limits(job: &Job, tasks: &[Task]) -> String {
+    let size = |bytes: u64| match bytes.saturating_mul(2).div_ceil(1 << 20) {
+        mib if mib.is_multiple_of(1024) => format!("{}GiB", mib / 1024),
+        mib => format!("{mib}MiB"),
+    };
+    let option = |task: &Task| match task.cause? {
+        Cause::OutOfMemory => Some(format!(" --memory {}", size(task.memory_limit_bytes?))),
+        Cause::OutOfDisk => Some(format!(" --disk {}", size(job.shard_resources?.scratch_bytes))),
+        Cause::Timeout => {
+            let ms = command_output::spec(job)?.time_limit.0;
+            let doubled = humantime::format_duration(Duration::from_millis(ms.saturating_mul(2)));
+            Some(format!(" --time-limit {}", doubled.to_string().replace(' ', "")))
+        }
+        _ => None,
+    };
+    let mut options: Vec<String> = tasks.iter().filter_map(option).collect();
+    options.sort();
+    options.dedup_by(|one, other| one.split(' ').nth(1) == other.split(' ').nth(1));
+    options.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::command::{KIND, Spec};
+    use forge_event::{DurationMs, JobId, JobSubmitted, Timestamp};
+    use serde_json::json;
+
+    #[test]
+    fn retry_doubles_the_limits_that_were_exceeded() {
+        let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
+        let spec = Spec { time_limit: DurationMs(45 * 60_000), ..Spec::default() };
+        (job.kind, job.request) = (KIND.into(), json!({"spec": spec}).as_object().cloned());
+        let task = |cause| Task { cause: Some(cause), memory_limit_bytes: Some(1 << 30), ..Task::default() };
+        let tasks = [Cause::Timeout, Cause::Exit, Cause::OutOfMemory].map(task);
+        assert_eq!(larger_limits(&job, &tasks), " --memory 2GiB --time-limit 1h30m");
+        assert_eq!(larger_limits(&job, &tasks[1..2]), "");
+    }
+}

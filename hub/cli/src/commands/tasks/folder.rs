@@ -1,0 +1,128 @@
+//! A local folder that files with untrusted names can be written to.
+//!
+//! Every step below the folder is relative to an open directory and refuses symbolic links, so neither a name nor a
+//! link, even one that appears meanwhile, leads outside.
+
+use forge_adapters::command::check_path;
+use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+/// Before the umask.
+const MODE_ALL: Mode = Mode::from_raw_mode(0o777);
+const MODE_PLAIN: Mode = Mode::from_raw_mode(0o666);
+
+pub struct Folder(OwnedFd);
+
+/// A file that has a temporary name until it is committed, and is removed otherwise.
+pub struct Staged {
+    pub file: File,
+    directory: OwnedFd,
+    temporary: String,
+    name: String,
+}
+
+impl Folder {
+    /// Opens a folder that the user has chosen, creating it if necessary. This path may contain symbolic links.
+    pub fn create(path: &Path) -> io::Result<Folder> {
+        std::fs::create_dir_all(path)?;
+        Ok(Folder(rustix::fs::open(path, DIRECTORY, Mode::empty())?))
+    }
+
+    /// Creates the folders of `path`, and an empty file that will get that path.
+    pub fn stage(&self, path: &str, is_executable: bool) -> io::Result<Staged> {
+        check_path(path).map_err(|why| io::Error::other(format!("the path {why}")))?;
+        let mut names = path.split('/');
+        let name = names.next_back().unwrap_or_default().to_owned();
+        let mut directory = self.0.try_clone()?;
+        for name in names {
+            match rustix::fs::mkdirat(&directory, name, MODE_ALL) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let opened = rustix::fs::openat(&directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+            directory = opened.map_err(|error| match error {
+                Errno::LOOP | Errno::NOTDIR => io::Error::other(format!("`{name}` is a symbolic link or a file")),
+                error => error.into(),
+            })?;
+        }
+        let temporary = format!(".forge-{:016x}.part", rand::random::<u64>());
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file =
+            rustix::fs::openat(&directory, &temporary, flags, if is_executable { MODE_ALL } else { MODE_PLAIN })?;
+        Ok(Staged { file: file.into(), directory, temporary, name })
+    }
+}
+
+impl Staged {
+    /// Opens the file that committing would replace. Fails if something other than a regular file is in the way.
+    pub fn existing(&self) -> io::Result<Option<File>> {
+        // Opening a FIFO would otherwise block.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        match rustix::fs::openat(&self.directory, &self.name, flags, Mode::empty()).map(File::from) {
+            Ok(file) if file.metadata()?.is_file() => Ok(Some(file)),
+            Ok(_) => Err(io::Error::other("a folder or a special file has that name")),
+            Err(Errno::NOENT) => Ok(None),
+            Err(Errno::LOOP) => Err(io::Error::other("a symbolic link has that name")),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Gives the file its name. This replaces an existing file instead of writing to it, so its hard links are safe.
+    pub fn commit(mut self) -> io::Result<()> {
+        rustix::fs::renameat(&self.directory, &self.temporary, &self.directory, &self.name)?;
+        self.temporary.clear();
+        Ok(())
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if !self.temporary.is_empty() {
+            let _ = rustix::fs::unlinkat(&self.directory, &self.temporary, AtFlags::empty());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+    use std::io::Write;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn nothing_is_written_outside() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (inside, outside) = (directory.path().join("inside"), directory.path().join("outside"));
+        let folder = Folder::create(&inside).expect("a folder");
+        fs::create_dir(&outside).expect("a folder");
+        fs::write(outside.join("secret"), "kept").expect("a file");
+        symlink(&outside, inside.join("folder")).expect("a link");
+        symlink(outside.join("secret"), inside.join("file")).expect("a link");
+        symlink(outside.join("new"), inside.join("dangling")).expect("a link");
+        fs::hard_link(outside.join("secret"), inside.join("hard")).expect("a link");
+        let write = |path: &str| {
+            let mut staged = folder.stage(path, false)?;
+            staged.file.write_all(b"evil")?;
+            staged.existing()?;
+            staged.commit()
+        };
+        let absolute = outside.join("new").display().to_string();
+        for path in
+            ["../outside/new", "a/../../outside/new", &absolute, "folder/new", "folder/a/new", "file", "dangling", ""]
+        {
+            assert!(write(path).is_err(), "{path}");
+        }
+        write("hard").and_then(|()| write("a/b/c")).expect("paths inside");
+
+        let count = |folder: &Path| fs::read_dir(folder).expect("a folder").count();
+        assert_eq!((count(&outside), count(&inside)), (1, 5), "no temporary file is left either");
+        let read = |path| fs::read_to_string(path).expect("a file");
+        assert_eq!([outside.join("secret"), inside.join("a/b/c")].map(read), ["kept", "evil"]);
+    }
+}

@@ -1,0 +1,77 @@
+//! `forge run` and the commands that read its results.
+
+use super::*;
+use std::fs;
+
+/// Runs `forge` with `line`, followed by a shell script if there is one, in the folder `project`.
+fn forge(home: &Home, line: &str, script: &str) -> Output {
+    let mut words: Vec<&str> = line.split(' ').collect();
+    words.extend(if script.is_empty() { vec![] } else { vec!["--", "sh", "-c", script] });
+    let stdin = fs::File::open(home.path("stdin")).map_or(Stdio::null(), Stdio::from);
+    let output =
+        home.command(&words).current_dir(home.path("project")).stdin(stdin).output().expect("the process starts");
+    let text = |bytes: Vec<u8>| bytes.into_iter().map(char::from).collect();
+    Output {
+        code: output.status.code().expect("an exit code"),
+        stdout: text(output.stdout),
+        stderr: text(output.stderr),
+    }
+}
+
+fn start(files: &[(&str, &str)]) -> (Home, Running) {
+    let home = Home::new();
+    fs::create_dir(home.path("project")).expect("a folder");
+    for (name, contents) in files {
+        fs::write(home.path(&format!("project/{name}")), contents).expect("a file");
+    }
+    let data = home.path("dev");
+    let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    dev.line();
+    (home, dev)
+}
+
+#[test]
+fn script_runs_over_a_csv_in_one_command() {
+    let script = r#"[ $1 = 3 ] && { echo too big >&2; exit 7; }; echo $1 > out; echo "{\"twice\": $(($1 * 2))}""#;
+    let (home, _dev) =
+        start(&[("params.csv", "n,note\n1,a\n2,\"b, c\"\n3,d\n"), ("ragged.csv", "n\n1\n2,3\n"), ("sim.sh", script)]);
+    forge(&home, "run --each params.csv -- sh sim.sh {n}", "").with(2).and_error("add `--input sim.sh`");
+    forge(&home, "run --each ragged.csv --input sim.sh -- sh sim.sh {n}", "").with(2).and_error("ragged.csv: line 3");
+    assert_eq!(home.json(&["blob", "list"])["data"], json!([]), "a rejected command uploads nothing");
+
+    let line = "run --each params.csv --input sim.sh --output out --save saved -o csv -- sh sim.sh {n}";
+    let run = forge(&home, line, "").with(3).and_error("1 task (2): exited with code 7").and_error("| too big");
+    assert!(run.stdout.contains("\n1,2,\"b, c\",succeeded,,0,,4,"), "{}", run.stdout);
+    assert_eq!(fs::read_to_string(home.path("project/saved/1/out")).expect("a saved file"), "2\n");
+    let logs = forge(&home, "job logs last --failed --follow", "").with(0).stdout;
+    assert!(logs.starts_with("[2 n=3 note=d stderr] too big\n"), "{logs}");
+    assert_eq!(forge(&home, "job result last --failed -o id", "").with(0).stdout, "2\n");
+    assert_eq!(home.json(&["job", "result", "last"])["data"][0]["fields"], json!({"twice": 2}));
+
+    fs::create_dir(home.path("project/trap")).expect("a folder");
+    std::os::unix::fs::symlink(home.path(""), home.path("project/trap/0")).expect("a link");
+    forge(&home, "job result last --save trap", "").with(1).and_error("symbolic link");
+    assert!(Path::new(&home.path("project/trap/1/out")).exists() && !Path::new(&home.path("out")).exists());
+    forge(&home, "job retry last --failed --memory 2GiB --wait", "").with(3).and_error("(2 reused), 1 failed");
+}
+
+#[test]
+fn single_command_behaves_like_a_local_one() {
+    let (home, _dev) = start(&[("made", "stale")]);
+    let run = forge(&home, "run --output made", r"printf 'a\377\033[0m'; printf oops >&2; echo fresh > made").with(0);
+    assert_eq!((&*run.stdout, &*run.stderr), ("a\u{ff}\u{1b}[0m", "oops"));
+    assert_eq!(fs::read_to_string(home.path("project/made")).expect("a file"), "fresh\n");
+    assert_eq!(forge(&home, "run", "exit 42").with(42).stderr, "");
+    forge(&home, "run", "kill -SEGV $$").with(139);
+    forge(&home, "run --time-limit 1ms", "sleep 600").with(124);
+    forge(&home, "run --output absent", "true").with(125).and_error("absent");
+
+    let mut endless = home.start(&["run", "--", "sh", "-c", "echo 1; sleep 600"]);
+    assert_eq!(endless.line(), 1, "output arrives while the task runs");
+    assert_eq!(endless.stop_with("-INT"), Some(130));
+    assert_eq!(home.json(&["job", "show", "last"])["state"], "cancelled");
+
+    fs::write(home.path("stdin"), "piped").expect("a file");
+    assert_eq!(forge(&home, "run --stdin -- cat", "").with(0).stdout, "piped");
+    forge(&home, "run -- cat", "").with(0).and_error("pass `--stdin`");
+}
