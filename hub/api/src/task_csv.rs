@@ -68,3 +68,25 @@ fn line(
     cells.extend(MEASUREMENTS.map(&built_in));
     cells.iter().map(|cell| csv::cell(cell)).collect::<Vec<_>>().join(",") + "\n"
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn headings_are_distinct_and_cells_are_quoted() {
+        let column = |source, name: &str| TaskColumn { source, name: name.into(), numeric: false };
+        let (params, fields) = (ColumnSource::Params, ColumnSource::Fields);
+        let columns = [column(params, "state"), column(params, "n"), column(fields, "n"), column(fields, "note")];
+        let object = |value: Value| value.as_object().cloned().unwrap_or_default();
+        let task = Task {
+            params: object(json!({"state": "NY, US", "n": "007"})),
+            fields: object(json!({"n": 0.1, "note": "=a\nb"})),
+            ..Task::default()
+        };
+        let (heading, row) = (heading(&columns), row(&columns, &task));
+        assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
+        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,\n");
+    }
+}

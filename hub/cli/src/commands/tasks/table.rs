@@ -7,10 +7,10 @@ use super::rows::{self, JsonList, Pages};
 use crate::commands::Session;
 use crate::fail::Failure;
 use crate::output::{self, Format, NONE, escaped_line, join, state_with_symbol};
-use forge_api::csv;
 use forge_api::job::Job;
 use forge_api::readable::{binary_bytes, counted, grouped, span};
 use forge_api::task::{Cause, ColumnSource, Task, TaskColumn, TaskState, TaskSummary};
+use forge_api::task_csv;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::BTreeSet;
@@ -24,27 +24,8 @@ const WIDTH_MAX: usize = 100;
 
 type Cell = fn(&Task) -> Option<String>;
 
-/// The built-in columns of a CSV file, which have the names and units of the REST API.
-const CSV_OUTCOME: [(&str, Cell); 4] = [
-    ("state", |task| Some(task.state.name().into())),
-    ("cause", |task| task.cause.map(|cause| cause.name().into())),
-    ("exit_code", |task| number(task.exit_code)),
-    ("signal", |task| number(task.signal)),
-];
-const CSV_MEASUREMENTS: [(&str, Cell); 8] = [
-    ("duration_ms", |task| number(task.duration_ms)),
-    ("cpu_ms", |task| number(task.cpu_ms)),
-    ("peak_memory_bytes", |task| number(task.peak_memory_bytes)),
-    ("memory_limit_bytes", |task| number(task.memory_limit_bytes)),
-    ("agent", |task| task.agent.clone()),
-    ("attempt", |task| number(task.attempt)),
-    ("outputs", |task| Some(join(&task.outputs, ";", |output| output.saved_path.clone()))),
-    ("detail", |task| task.detail.clone()),
-];
-
-const TEXT_OUTCOME: [(&str, Cell); 2] =
-    [("STATE", |task| Some(state_with_symbol(task.state.name()))), ("CAUSE", cause)];
-const TEXT_MEASUREMENTS: [(&str, Cell); 7] = [
+const OUTCOME: [(&str, Cell); 2] = [("STATE", |task| Some(state_with_symbol(task.state.name()))), ("CAUSE", cause)];
+const MEASUREMENTS: [(&str, Cell); 7] = [
     ("DURATION", |task| task.duration_ms.map(span)),
     ("CPU", |task| task.cpu_ms.map(span)),
     ("MEMORY", |task| task.peak_memory_bytes.map(binary_bytes)),
@@ -94,10 +75,6 @@ impl Column {
 
 /// Returns the columns with their headings. A parameter or field whose name is taken is written `fields.NAME`.
 fn columns(format: Format, summary: &TaskSummary, has_outputs: bool) -> Vec<(String, Column)> {
-    let (first, outcome, measurements) = match format {
-        Format::Csv => ("task", &CSV_OUTCOME[..], &CSV_MEASUREMENTS[..]),
-        _ => ("TASK", &TEXT_OUTCOME[..], &TEXT_MEASUREMENTS[..]),
-    };
     let built_in = |columns: &[(&str, Cell)]| -> Vec<(String, Column)> {
         let shown = columns.iter().filter(|(heading, _)| match *heading {
             "CAUSE" => summary.counts.failed > 0,
@@ -107,8 +84,8 @@ fn columns(format: Format, summary: &TaskSummary, has_outputs: bool) -> Vec<(Str
         });
         shown.map(|(heading, cell)| ((*heading).into(), Column::BuiltIn(*cell))).collect()
     };
-    let mut taken: BTreeSet<String> = outcome.iter().chain(measurements).map(|(name, _)| (*name).into()).collect();
-    taken.insert(first.into());
+    let mut taken: BTreeSet<String> = OUTCOME.iter().chain(&MEASUREMENTS).map(|(name, _)| (*name).into()).collect();
+    taken.insert("TASK".into());
     let mut own = |source: ColumnSource| -> Vec<(String, Column)> {
         let columns = summary.columns.iter().filter(|column| column.source == source).map(|column| {
             let heading = if taken.contains(&column.name) { column.key() } else { column.name.clone() };
@@ -119,11 +96,11 @@ fn columns(format: Format, summary: &TaskSummary, has_outputs: bool) -> Vec<(Str
     };
     let task: Cell = |task| Some(task.task.to_string());
     let parts = [
-        built_in(&[(first, task)]),
+        built_in(&[("TASK", task)]),
         own(ColumnSource::Params),
-        built_in(outcome),
+        built_in(&OUTCOME),
         own(ColumnSource::Fields),
-        built_in(measurements),
+        built_in(&MEASUREMENTS),
     ];
     parts.into_iter().flatten().collect()
 }
@@ -151,6 +128,9 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     let fields: BTreeSet<&String> = fields.map(|column| &column.name).collect();
     let (mut rows_left, mut has_stdout) = (if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX }, false);
     let mut incomplete = 0;
+    if format == Format::Csv {
+        output::out(&task_csv::heading(&summary.columns));
+    }
     while rows_left > 0
         && let Some(mut tasks) = pages.next::<Task>(client).await?
     {
@@ -158,7 +138,10 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         rows_left -= tasks.len();
         has_stdout |= tasks.iter().any(|task| task.stdout_bytes.is_some_and(|bytes| bytes > 0));
         incomplete += tasks.iter().filter(|task| task.fields.keys().any(|name| !fields.contains(name))).count();
-        output::out(&table.lines(&tasks));
+        output::out(&match format {
+            Format::Csv => join(&tasks, "", |task| task_csv::row(&summary.columns, task)),
+            _ => table.lines(&tasks),
+        });
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {
         let (more, filter) =
@@ -200,13 +183,8 @@ impl Table {
         if self.format == Format::Id {
             return join(tasks, "", |task| format!("{}\n", task.task));
         }
-        let missing = if self.format == Format::Csv { "" } else { NONE };
-        let row =
-            |task| self.columns.iter().map(|column| column.cell(task).unwrap_or_else(|| missing.into())).collect();
+        let row = |task| self.columns.iter().map(|column| column.cell(task).unwrap_or_else(|| NONE.into())).collect();
         let mut rows: Vec<Vec<String>> = self.headings.take().into_iter().chain(tasks.iter().map(row)).collect();
-        if self.format == Format::Csv {
-            return join(rows, "", |row| join(row, ",", |cell| csv::cell(&cell)) + "\n");
-        }
         for (at, cell) in rows.iter_mut().flat_map(|row| row.iter_mut().enumerate()) {
             *cell = escaped_line(cell);
             if let Some((end, _)) = cell.char_indices().nth(self.cell_chars_max) {
@@ -238,13 +216,6 @@ mod tests {
         };
         let mut table = Table::new(format, columns(format, &summary, false), false);
         table.lines(std::slice::from_ref(&task)) + &table.lines(&[task])
-    }
-
-    #[test]
-    fn csv_has_one_header_with_distinct_names() {
-        let csv = lines(Format::Csv);
-        assert!(csv.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,"), "{csv}");
-        assert_eq!(csv.matches("\n0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb").count(), 2, "{csv}");
     }
 
     #[test]
