@@ -244,7 +244,8 @@ impl Scheduler {
         let turnaround_ms = acceptance.now.at.since(released.grant.0).0;
         self.free(end, &released, |worker| {
             slowdown.into_iter().for_each(|percent| worker.record_slowdown(percent));
-            worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch);
+            let task_time = job.task_times.are_short().then(|| job.task_times.typical());
+            worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch, task_time);
         });
         (turnaround_ms, losers)
     }

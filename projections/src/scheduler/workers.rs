@@ -28,6 +28,9 @@ const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
 const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
 /// The smallest window of such an agent. It amortises the hub's cost per packet, batch and signature.
 const HUB_BOUND_WINDOW_MIN: u32 = 16;
+/// A window holds at least this much work per slot if that is measured tasks. Their results wait for an upload, during
+/// which the agent needs more to do, and tasks can share an upload only if the agent has them at the same time.
+const TASK_WINDOW_MS: u64 = 200;
 /// Caps a sample of the slowdown, so that an outage does not dominate the mean.
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
@@ -207,8 +210,14 @@ impl Worker {
     /// Records accepted results, and adapts the window. Call it before their leases are freed.
     ///
     /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
-    /// agent computes shards faster than the hub commits batches.
-    pub(super) fn record_success(&mut self, count: u64, turnaround_ms: u64, accepted_in_batch: u64) {
+    /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be short.
+    pub(super) fn record_success(
+        &mut self,
+        count: u64,
+        turnaround_ms: u64,
+        accepted_in_batch: u64,
+        task_time: Option<DurationMs>,
+    ) {
         let sample = turnaround_ms.saturating_mul(16).min(u64::from(u32::MAX / 2)) as u32;
         self.turnaround_16ms = match self.turnaround_16ms {
             0 => sample.max(1),
@@ -218,6 +227,8 @@ impl Worker {
             true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
             false => (TURNAROUND_TARGET_MS, self.window_min()),
         };
+        let task_count = task_time.map_or(0, |time| u64::from(self.capacity.cores) * TASK_WINDOW_MS / time.0.max(1));
+        let window_min = window_min.max(task_count as u32);
         if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
             self.window *= 2;
         } else if self.turnaround_16ms > long_ms * 16 && self.window > window_min {
