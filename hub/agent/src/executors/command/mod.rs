@@ -192,15 +192,16 @@ impl Executor for Commands {
         let process = self.environment.program(&invocation, lease, cores, visible_gpus, &workspace);
         let logs = attempt_of(host)?.capture(invocation.log_limit);
         let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
-        let result = TaskResult {
-            fields: fields(logs.of(Stream::Stdout))?,
-            memory_limit_bytes: reserved.memory_bytes,
-            ..self.conclude(report, &invocation, &workspace, attempt_of(host)?)?
-        };
-        if let Some(workspace) = workspace.reset() {
+        // A misspelt program fails every task, and must not cost a new sandbox each time.
+        let is_untouched = matches!(report.end, End::NotExecuted(_));
+        let concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?);
+        if (concluded.is_ok() || is_untouched)
+            && let Some(workspace) = workspace.reset()
+        {
             self.idle.put(key, (workspace, program));
         }
-        Ok(result.encode())
+        let fields = fields(logs.of(Stream::Stdout))?;
+        Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
     }
 }
 
