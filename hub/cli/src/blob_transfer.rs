@@ -7,9 +7,12 @@ use bytes::Bytes;
 use forge_api::file::{OCTET_STREAM, content_disposition, name_in};
 use forge_api::{Code, Problem};
 use forge_event::Digest;
+use futures::TryStreamExt;
 use reqwest::{Method, Response, StatusCode};
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
@@ -45,12 +48,21 @@ impl Client {
     /// # Errors
     /// Fails if the hub rejects the upload, no node responds, or the file cannot be read.
     pub async fn put_blob(&self, digest: &str, file: &Path) -> Result<u64, Failure> {
+        self.put_blob_counting(digest, file, &Arc::default()).await
+    }
+
+    /// Like [`Client::put_blob`], and keeps the number of bytes that have been sent in `sent`.
+    ///
+    /// # Errors
+    /// See [`Client::put_blob`].
+    pub async fn put_blob_counting(&self, digest: &str, file: &Path, sent: &Arc<AtomicU64>) -> Result<u64, Failure> {
         let length = tokio::fs::metadata(file).await.map_err(|e| file_failure(file, &e))?.len();
-        self.at_any_node(RESPONSE_TIMEOUT, async |_| self.resume_upload(digest, file, length).await).await?;
+        self.at_any_node(RESPONSE_TIMEOUT, async |_| self.resume_upload(digest, file, length, sent.clone()).await)
+            .await?;
         Ok(length)
     }
 
-    async fn resume_upload(&self, digest: &str, file: &Path, length: u64) -> Result<(), Failure> {
+    async fn resume_upload(&self, digest: &str, file: &Path, length: u64, sent: Arc<AtomicU64>) -> Result<(), Failure> {
         let path = format!("/v1/blobs/{digest}");
         let existing = self.within(RESPONSE_TIMEOUT, self.request_to_current_node(Method::HEAD, &path).send()).await?;
         let offset = header(&existing, "upload-offset").and_then(|offset| offset.parse::<u64>().ok());
@@ -60,13 +72,17 @@ impl Client {
         let name = file.file_name().map(|name| name.to_string_lossy());
         let mut open = tokio::fs::File::open(file).await.map_err(|e| file_failure(file, &e))?;
         open.seek(std::io::SeekFrom::Start(from)).await.map_err(|e| file_failure(file, &e))?;
+        sent.store(from, Ordering::Relaxed);
+        let chunks = ReaderStream::with_capacity(open, READ_BYTES).inspect_ok(move |chunk: &Bytes| {
+            sent.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        });
         let request = self
             .request_to_current_node(Method::PUT, &path)
             .header("content-type", OCTET_STREAM)
             .header("content-disposition", content_disposition(name.as_deref()))
             .header("content-length", length - from)
             .header("upload-offset", from)
-            .body(reqwest::Body::wrap_stream(ReaderStream::with_capacity(open, READ_BYTES)));
+            .body(reqwest::Body::wrap_stream(chunks));
         let response = self.within(RESPONSE_TIMEOUT, request.send()).await?;
         error_for_status(response).await.map(drop)
     }

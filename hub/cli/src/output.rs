@@ -78,6 +78,13 @@ pub fn escaped_line(text: &str) -> String {
     escaped(text).replace(['\n', '\t'], " ")
 }
 
+/// Replaces whatever follows the first `chars_max` characters with an ellipsis.
+pub fn abbreviate(text: &mut String, chars_max: usize) {
+    if let Some((end, _)) = text.char_indices().nth(chars_max) {
+        text.replace_range(end.., "…");
+    }
+}
+
 /// Prints to stdout. Exits quietly if stdout is a closed pipe.
 pub fn out(text: &str) {
     bytes(escaped(text).as_bytes());

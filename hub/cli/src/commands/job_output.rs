@@ -239,8 +239,10 @@ fn outcome(job: &Job) -> String {
         None => result.summary.clone(),
     });
     let error = job.error.as_ref().filter(|_| job.state != JobState::Cancelled).map(|error| error.code.clone());
+    let failed = job.tasks.filter(|tasks| tasks.failed > 0);
+    let failed = failed.map(|tasks| format!("{} of {} failed", grouped(tasks.failed), counted(tasks.total, "task")));
     let waiting = job.waiting_reason.as_ref().map(|reason| reason.code.to_string());
-    summary.or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
+    summary.or(failed).or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
 }
 
 fn verification(job: &Job) -> String {

@@ -8,7 +8,7 @@ use crate::body::to_json;
 use crate::commands::submit::without_unset;
 use crate::each::Each;
 use crate::fail::{Failure, USAGE};
-use crate::output::{Format, join};
+use crate::output::{self, Format, join};
 use bytes::Bytes;
 use clap::ValueEnum;
 use forge_adapters::command::{self, Axis, Spec, Table};
@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A longer list of values travels as a table, because the size of a spec is limited.
 const INLINE_BYTES_MAX: usize = 2048;
+/// Maximum length of a name that is derived from the command.
+const NAME_CHARS_MAX: usize = 32;
 /// The input that holds what `--stdin` has read.
 const STDIN: &str = ".forge-stdin";
 
@@ -220,8 +222,17 @@ fn escape_braces(text: &str) -> String {
 /// Returns the request without its spec.
 fn body(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Value, Failure> {
     let request = options.job.request(options.resources.requirements())?;
-    let request = JobRequest { kind: command::KIND.into(), after, ..request };
+    let name = request.name.clone().or_else(|| default_name(&options.command));
+    let request = JobRequest { kind: command::KIND.into(), name, after, ..request };
     Ok(without_unset(to_json(&request)).unwrap_or_default())
+}
+
+/// Names a job after the start of its command, so that it can be told from others in a list.
+fn default_name(command: &[String]) -> Option<String> {
+    let line = forge_api::text::clean(&command.join(" "), usize::MAX);
+    let mut name = line.split_whitespace().collect::<Vec<_>>().join(" ");
+    output::abbreviate(&mut name, NAME_CHARS_MAX);
+    Some(name).filter(|name| !name.is_empty())
 }
 
 /// Reports faults in terms of the options that caused them.
@@ -268,7 +279,7 @@ mod tests {
     fn options_map_to_request_fields() {
         let line = "--each a=x,y --each n=1..9..2 --gpu 2 --memory 2GiB --time-limit 1h30m --env A={a} -- echo {n}";
         let Prepared { body, task_count, .. } = prepared(line).expect("valid options");
-        assert_eq!(task_count, 10);
+        assert_eq!((task_count, &body["name"]), (10, &json!("echo {n}")));
         assert_eq!(body["requirements"], json!({"gpu": "any:2", "mem_bytes_min": 2u64 << 30}));
         let each = json!([{"name": "a", "values": ["x", "y"]}, {"name": "n", "from": 1, "to": 9, "step": 2}]);
         assert_eq!((&body["spec"]["each"], &body["spec"]["time_limit"]), (&each, &json!("90m")));

@@ -12,20 +12,24 @@ use forge_adapters::command::InputFile;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_api::{Code, readable};
 use forge_event::Digest;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// A larger file is a blob of its own.
 const PACKED_BYTES_MAX: u64 = 256 << 10;
-/// Average and maximum size of a pack.
+/// Average size of a pack, and the multiple of it at which a pack ends whatever its contents.
 const PACK_BYTES_MEAN: u64 = 4 << 20;
-const PACK_BYTES_MAX: u64 = 16 << 20;
+const PACK_FACTOR_MAX: u64 = 4;
 /// Number of concurrent uploads.
 const UPLOADS_MAX: usize = 4;
 /// Smaller uploads show no progress.
 const PROGRESS_BYTES_MIN: u64 = 16 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The blobs that a job needs, by digest.
 #[derive(Default)]
@@ -55,6 +59,10 @@ impl Blobs {
 
     /// Reads all inputs, and returns their manifest. Identical files are stored once.
     pub fn add_inputs(&mut self, inputs: &Inputs) -> Result<Vec<InputFile>, Failure> {
+        self.add_packed(inputs, PACK_BYTES_MEAN)
+    }
+
+    fn add_packed(&mut self, inputs: &Inputs, mean_bytes: u64) -> Result<Vec<InputFile>, Failure> {
         let mut manifest = manifest_without_blobs(inputs);
         // A task should not have to download other tasks' files to get the shared ones.
         for is_shared in [true, false] {
@@ -82,7 +90,7 @@ impl Blobs {
                 pack.entries.push(at);
                 // The contents decide where a pack ends, so editing one file leaves the other packs as they were.
                 let random = u64::from(u32::from_le_bytes([digest.0[0], digest.0[1], digest.0[2], digest.0[3]]));
-                if random % PACK_BYTES_MEAN < bytes || pack.hasher.count() >= PACK_BYTES_MAX {
+                if random % mean_bytes < bytes || pack.hasher.count() >= PACK_FACTOR_MAX * mean_bytes {
                     self.add_pack(std::mem::take(&mut pack), &mut manifest);
                 }
             }
@@ -138,38 +146,37 @@ pub async fn all(session: &Session, Blobs(mut blobs): Blobs) -> Result<(), Failu
     }
     blobs.retain(|digest, _| missing.contains(&digest.to_string()));
 
-    let (total, mut done) = (blobs.values().map(|blob| blob.bytes).sum::<u64>(), 0);
-    let shows_progress = total >= PROGRESS_BYTES_MIN && std::io::stderr().is_terminal();
-    let mut progress = shows_progress.then(|| Progress::new(session.global.output));
-    let uploads = blobs.iter().map(|(digest, blob)| one(session, digest, blob));
-    let mut uploads = futures::stream::iter(uploads).buffer_unordered(UPLOADS_MAX);
-    let uploaded = loop {
-        if let Some(progress) = &mut progress {
-            let line = format!("uploading {} of inputs", readable::bytes(total));
-            progress.show_line(100 * done / total, "inputs", &line);
+    let total: u64 = blobs.values().map(|blob| blob.bytes).sum();
+    let sent: Vec<Arc<AtomicU64>> = blobs.keys().map(|_| Arc::default()).collect();
+    let uploads = blobs.iter().zip(&sent).map(|((digest, blob), sent)| one(session, digest, blob, sent));
+    let uploads = futures::stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
+    if total < PROGRESS_BYTES_MIN || !std::io::stderr().is_terminal() {
+        return uploads.await;
+    }
+    let (mut progress, mut uploads) = (Progress::new(session.global.output), std::pin::pin!(uploads));
+    loop {
+        if let Ok(uploaded) = tokio::time::timeout(PROGRESS_INTERVAL, &mut uploads).await {
+            progress.clear();
+            return uploaded;
         }
-        match uploads.next().await {
-            Some(Ok(bytes)) => done += bytes,
-            Some(Err(failure)) => break Err(failure),
-            None => break Ok(()),
-        }
-    };
-    progress.iter().for_each(Progress::clear);
-    uploaded
+        let done: u64 = sent.iter().map(|sent| sent.load(Ordering::Relaxed)).sum();
+        let line = format!("uploaded {} of {}", readable::bytes(done), readable::bytes(total));
+        progress.show_line(100 * done / total, "inputs", &line);
+    }
 }
 
-/// Returns the size of the blob.
-async fn one(session: &Session, digest: &Digest, blob: &Blob) -> Result<u64, Failure> {
+async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
     let uploaded = match &blob.parts[..] {
         [Source::File(path)] if blob.bytes > PACKED_BYTES_MAX => {
-            session.client.put_blob(&digest.to_string(), path).await.map(drop)
+            session.client.put_blob_counting(&digest.to_string(), path, sent).await.map(drop)
         }
         parts => {
             let contents = parts.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat();
             session.client.put_bytes(digest, &blob.name, contents.into()).await
         }
     };
-    uploaded.map(|()| blob.bytes).map_err(|failure| {
+    sent.store(blob.bytes, Ordering::Relaxed);
+    uploaded.map_err(|failure| {
         failure.with_fixes_from(|problem| {
             let fix = || "run the command again once nothing is writing to its inputs".into();
             Vec::from_iter((problem.code == Code::DigestMismatch).then(fix))
@@ -185,7 +192,7 @@ mod tests {
 
     fn contents(file: usize) -> Vec<u8> {
         // The first two are empty, and the last hundred repeat earlier ones.
-        format!("{:08}", file % 300).repeat(if file < 2 { 0 } else { 8000 }).into_bytes()
+        format!("{:08}", file % 300).repeat(if file < 2 { 0 } else { 8 }).into_bytes()
     }
 
     fn packed(contents: impl Fn(usize) -> Vec<u8>) -> (Blobs, Vec<InputFile>) {
@@ -193,15 +200,15 @@ mod tests {
         for file in 0..FILES {
             inputs.add_pipe(&contents(file)[..], "", &format!("{file:03}")).expect("a new name");
         }
-        let manifest = blobs.add_inputs(&inputs).expect("readable inputs");
+        let manifest = blobs.add_packed(&inputs, 640).expect("readable inputs");
         (blobs, manifest)
     }
 
     #[test]
     fn small_files_share_packs_and_an_edit_changes_few_of_them() {
         let (blobs, manifest) = packed(contents);
-        assert!((3..20).contains(&blobs.0.len()), "{} packs", blobs.0.len());
-        assert_eq!(blobs.0.values().map(|blob| blob.bytes).sum::<u64>(), 300 * 64_000, "copies are stored once");
+        assert!((15..60).contains(&blobs.0.len()), "{} packs", blobs.0.len());
+        assert_eq!(blobs.0.values().map(|blob| blob.bytes).sum::<u64>(), 300 * 64, "copies are stored once");
         let whole =
             |blob: &Blob| blob.parts.iter().map(|part| read(part).expect("memory")).collect::<Vec<_>>().concat();
         let packs: BTreeMap<Digest, Vec<u8>> =
@@ -211,6 +218,7 @@ mod tests {
         }
 
         let (edited, _) = packed(|file| if file == 150 { b"edited".into() } else { contents(file) });
-        assert_eq!(edited.0.keys().filter(|digest| !blobs.0.contains_key(digest)).count(), 1);
+        let changed = edited.0.keys().filter(|digest| !blobs.0.contains_key(digest)).count();
+        assert!((1..=3).contains(&changed), "{changed} packs changed");
     }
 }

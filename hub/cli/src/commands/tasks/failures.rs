@@ -26,8 +26,13 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     }
     let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
     let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
-    let state = if job.state.is_final() { job.state.to_string() } else { format!("is {}", job.state) };
-    output::err(&format!("{id} {state}{counts}; {} credits", credits(&job.credits.spent)));
+    let state = match job.state {
+        // The counts say so.
+        JobState::Succeeded => String::new(),
+        state if state.is_final() => format!(" {state}"),
+        state => format!(" is {state}"),
+    };
+    output::err(&format!("{id}{state}{counts}; {} credits", credits(&job.credits.spent)));
     // Failed tasks speak for themselves, unless they have stopped the others.
     let is_explained = job.state == JobState::Cancelled || (tasks.failed > 0 && tasks.cancelled == 0);
     if let Some(error) = job.error.as_ref().filter(|_| !is_explained) {

@@ -93,9 +93,7 @@ impl TaskLog {
     fn new(job: &str, task: &Task) -> TaskLog {
         let mut params =
             escaped_line(&join(&task.params, "", |(name, value)| format!(" {name}={}", output::text(value))));
-        if let Some((end, _)) = params.char_indices().nth(PREFIX_CHARS_MAX) {
-            params.replace_range(end.., "…");
-        }
+        output::abbreviate(&mut params, PREFIX_CHARS_MAX);
         let log = |stream| StreamLog {
             stream,
             reader: LogReader::new(job, task.task, stream),

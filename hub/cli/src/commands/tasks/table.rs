@@ -187,9 +187,7 @@ impl Table {
         let mut rows: Vec<Vec<String>> = self.headings.take().into_iter().chain(tasks.iter().map(row)).collect();
         for (at, cell) in rows.iter_mut().flat_map(|row| row.iter_mut().enumerate()) {
             *cell = escaped_line(cell);
-            if let Some((end, _)) = cell.char_indices().nth(self.cell_chars_max) {
-                cell.replace_range(end.., "…");
-            }
+            output::abbreviate(cell, self.cell_chars_max);
             self.widths[at] = self.widths[at].max(cell.chars().count().min(WIDTH_MAX));
         }
         let line =
