@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 
 /// Where an input is assembled, in the base of the scratch directory.
@@ -77,7 +77,9 @@ impl Workspace {
         let is_public = is_root() && !isolation.has_namespaces();
         let scratch = Scratch::new(&if is_public { std::env::temp_dir() } else { folder.to_owned() })?;
         if is_public {
-            fs::set_permissions(scratch.base(), Permissions::from_mode(0o711)).map_err(unwritable)?;
+            // The machine's other users must not see the inputs and outputs.
+            chown(scratch.base(), None, Some(NOBODY)).map_err(unwritable)?;
+            fs::set_permissions(scratch.base(), Permissions::from_mode(0o710)).map_err(unwritable)?;
         }
         let path = scratch.base().canonicalize().map_err(unwritable)?;
         let base = tree::open_folder(CWD, &path).map_err(unwritable)?;
