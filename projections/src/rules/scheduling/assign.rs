@@ -229,7 +229,8 @@ fn assign_speculative(d: &mut Decider<'_>) {
                 continue;
             };
             let mut rest = &shards[..];
-            while !rest.is_empty() && d.may_assign() {
+            // An earlier speculative attempt may have starved the job, whose grants are then no longer watched.
+            while !rest.is_empty() && !d.world.jobs[job].is_starved && d.may_assign() {
                 let world = &*d.world;
                 // A dishonest agent responds instantly, and would win every race for a shard just taken away from it.
                 let is_eligible = |id| {
