@@ -13,7 +13,7 @@ const JOB: &str = "The job";
 
 const HELP: &str = "{about}
 
-{usage-heading} forge run [OPTIONS] -- COMMAND [ARGUMENT]...
+{usage-heading} {usage}
 
 Examples:
   One task per row of a CSV file that has a column `rate`, and a table of the results:
@@ -39,6 +39,7 @@ Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 1
 
 #[derive(Args)]
 #[command(help_template = HELP, disable_help_flag = true, disable_version_flag = true, arg_required_else_help = true)]
+#[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
 pub struct Run {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of
     /// stdin); repeat for a grid
