@@ -149,6 +149,27 @@ fn one_word(program: &str) -> Option<Mistake> {
     Some(Mistake { detail: format!("`{program}` would be taken as the name of a program"), fix, is_certain: true })
 }
 
+/// Warns if the names of files become part of a shell script, which splits them at spaces and may execute them.
+pub fn warn_about_script(command: &[String], file_parameters: &[String]) {
+    if let Some(name) = parameter_in_script(command, file_parameters) {
+        output::warn(&format!(
+            "the shell will read the file names in `{{{name}}}` as code; pass them as arguments: \
+             sh -c '... \"$1\"' sh {{{name}}}"
+        ));
+    }
+}
+
+fn parameter_in_script<'a>(command: &[String], names: &'a [String]) -> Option<&'a String> {
+    let [program, option, script, ..] = command else { return None };
+    let is_shell = matches!(program.rsplit('/').next(), Some("sh" | "bash" | "dash" | "zsh"));
+    if !(is_shell && option.starts_with('-') && option.ends_with('c')) {
+        return None;
+    }
+    // Neither `${name}` nor `{{name}}` is a placeholder.
+    let script = script.replace("{{", "").replace("${", "");
+    names.iter().find(|name| script.contains(&format!("{{{name}}}")) || script.contains(&format!("{{{name}.")))
+}
+
 /// Warns if data is waiting in a pipe or file on stdin, and returns whether it did.
 pub fn warn_about_stdin() -> bool {
     use std::io::IsTerminal;
@@ -193,6 +214,17 @@ mod tests {
             let fixes = fixes(options, command);
             assert!(fixes.starts_with(expected) && !fixes.contains('\n'), "{command:?}: {fixes}");
         }
+    }
+
+    #[test]
+    fn file_names_in_a_script_are_noticed() {
+        let names = ["f".to_owned()];
+        let is_noticed = |script: &str| {
+            let command = ["sh", "-c", script, "sh", "{f}"].map(String::from);
+            parameter_in_script(&command, &names).is_some()
+        };
+        assert!(is_noticed("wc {f}") && is_noticed("date > {f.stem}.txt"));
+        assert!(!is_noticed("wc $1 ${f} {{f}} {foo}"));
     }
 
     #[test]

@@ -27,7 +27,8 @@ Examples:
 
 A task sees only its inputs and the programs installed on the agent. If its last line of stdout is a JSON
 object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
-{NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, use sh -c '...'.
+{NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
+values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 By default, a task has 1 core, 1 GiB of memory, 1 hour and no network.
 
 {all-args}

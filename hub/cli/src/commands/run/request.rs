@@ -65,6 +65,7 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
     arguments::check(options, &inputs, &grid.first_values, after.is_some())?;
+    arguments::warn_about_script(&options.command, &grid.file_parameters);
 
     if options.stdin {
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
