@@ -140,7 +140,15 @@ fn hash(mut file: &File) -> io::Result<blake3::Hash> {
 fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
     let is_own_name = output.saved_path == output.path || output.saved_path == format!("{task}/{}", output.path);
     let is_declared = declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.path)));
-    if is_own_name && is_declared { Ok(()) } else { Err(io::Error::other("it is not a declared output")) }
+    if !(is_own_name && is_declared) {
+        return Err(io::Error::other("it is not a declared output"));
+    }
+    // Otherwise `--output '*'` would let a task replace `.bashrc` or add a Git hook.
+    let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.path);
+    if output.saved_path.starts_with('.') && declared.is_some_and(|patterns| !patterns.iter().any(names_it)) {
+        return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
+    }
+    Ok(())
 }
 
 /// Returns a pattern that matches what an `--output` stands for in any task.
@@ -168,6 +176,7 @@ mod tests {
             accepts("plots/a.png", "7/plots/a.png") && accepts("a.json", "a.json") && accepts("d/a.json", "d/a.json")
         );
         assert!(!accepts("Makefile", "Makefile") && !accepts("a.json", "Makefile"));
+        assert!(!accepts(".vscode/tasks.json", ".vscode/tasks.json") && accepts("plots/.zarray", "plots/.zarray"));
     }
 
     #[test]
