@@ -65,10 +65,12 @@ const UNSUPPORTED: &[i64] =
 const MISSING: &[i64] = &[libc::SYS_clone3, libc::SYS_memfd_create];
 
 /// The calls whose first argument is the process that they affect.
-const CONTROL: [i64; 7] = [
+const CONTROL: [i64; 9] = [
     libc::SYS_kill,
     libc::SYS_tkill,
     libc::SYS_tgkill,
+    libc::SYS_rt_sigqueueinfo,
+    libc::SYS_rt_tgsigqueueinfo,
     libc::SYS_sched_setaffinity,
     libc::SYS_sched_setattr,
     libc::SYS_sched_setparam,
