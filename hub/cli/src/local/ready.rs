@@ -49,5 +49,6 @@ impl Ready {
             output::err(&format!("  ✓ dashboard  {link} (one-time login link)"));
         }
         output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
+        output::err("        forge run --each n=1..3 -- echo {n}");
     }
 }

@@ -40,7 +40,7 @@ fn script_runs_over_a_csv_in_one_command() {
     assert_eq!(home.json(&["blob", "list"])["data"], json!([]), "a rejected command uploads nothing");
 
     let line = "run --each params.csv --input sim.sh --output out --save saved -o csv -- sh sim.sh {n}";
-    let run = forge(&home, line, "").with(3).and_error("1 task (2): exited with code 7").and_error("| too big");
+    let run = forge(&home, line, "").with(3).and_error("task 2: exited with code 7").and_error("| too big");
     assert!(run.stdout.contains("\n1,2,\"b, c\",succeeded,,0,,4,"), "{}", run.stdout);
     assert_eq!(fs::read_to_string(home.path("project/saved/1/out")).expect("a saved file"), "2\n");
     let logs = forge(&home, "job logs last --failed --follow", "").with(0).stdout;

@@ -33,7 +33,7 @@ By default, a task has 1 core, 1 GiB of memory, 1 hour and no network.
 
 {all-args}
 
-Afterwards: forge job logs last | forge job result last -o csv | forge job retry last --failed
+Afterwards, see `forge job logs last`, `forge job result last -o csv` and `forge job retry last --failed`.
 Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
 124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.
 ";

@@ -56,6 +56,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     }
     if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
         output::err(&format!("Retry:  forge job retry {id} --failed{} --wait", larger_limits(job, &examples)));
+        output::err("        (with the files that were submitted; after changing them, use `forge run` again)");
     }
     Ok(())
 }
@@ -64,7 +65,11 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
 fn heading(group: &FailureGroup) -> String {
     let named = join(group.tasks.iter().take(EXAMPLES_MAX), ", ", ToString::to_string);
     let more = if group.count > group.tasks.len().min(EXAMPLES_MAX) as u64 { ", …" } else { "" };
-    format!("{} ({named}{more}): {}", counted(group.count, "task"), output::escaped_line(&group.detail))
+    let detail = output::escaped_line(&group.detail);
+    match group.count {
+        1 => format!("task {named}: {detail}"),
+        count => format!("{} ({named}{more}): {detail}", counted(count, "task")),
+    }
 }
 
 async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<String>, Failure> {
