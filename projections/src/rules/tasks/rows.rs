@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 /// Maximum number of tasks that one event requeues.
-const REQUEUED_TASKS_MAX: usize = 1024;
+const RERUNS_PER_BATCH_MAX: usize = 1024;
 
 /// Gives the tasks among an agent's newly signed, accepted results their rows, even if their job has ended. Results whose
 /// task runs again are taken out of `results` instead.
@@ -105,7 +105,7 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
         if d.is_full() {
             return;
         }
-        let reruns = d.world.scheduler.tasks().reruns().take(REQUEUED_TASKS_MAX);
+        let reruns = d.world.scheduler.tasks().reruns().take(RERUNS_PER_BATCH_MAX);
         let alike = reruns.map_while(|((of, task), rerun)| (of == job && rerun == first).then_some(task));
         let shards = Runs::ascending(alike);
         d.emit(ShardRequeued { job, shards, reason: first.reason, attempt: first.attempt });
