@@ -6,6 +6,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
+import uuid
 
 AGENTS = 4
 START_S, STOP_S = 60, 20
@@ -54,6 +55,9 @@ class Hub:
         content = body if is_file or body is None else json.dumps(body).encode()
         kind = "application/octet-stream" if is_file else "application/json"
         headers = {"Authorization": f"Bearer {key or self.key}", "Content-Type": kind}
+        if method == "POST" and not is_file:
+            # The request is repeated after an error, which must not create a second job.
+            headers["Idempotency-Key"] = str(uuid.uuid4())
         end = time.monotonic() + START_S
         while True:
             for url in self.urls:
