@@ -100,8 +100,12 @@ fn bind(source: impl AsRef<Path>, target: &Path) -> io::Result<()> {
 }
 
 fn bind_read_only(path: &str, mount_points: &[PathBuf]) -> io::Result<()> {
-    let (source, target) = (fs::canonicalize(path)?, inside(path));
-    bind(&source, &target)?;
+    let target = inside(path);
+    let source = match fs::canonicalize(path).and_then(|source| bind(&source, &target).map(|()| source)) {
+        // Files next to a hidden directory are listed one by one, and may have been deleted since.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        bound => bound?,
+    };
     make_read_only(&target)?;
     // A remount does not extend to the mounts beneath it.
     let beneath = mount_points.iter().filter(|point| **point != source);
