@@ -4,7 +4,7 @@ use crate::harness::{Hub, fake};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::ledger::Account;
+use forge_projections::ledger::{Account, Price};
 use forge_projections::scheduler::Refusal;
 use std::collections::BTreeSet;
 
@@ -29,8 +29,13 @@ pub fn check(world: &World) {
         }
         let running: BTreeSet<ShardIndex> = grants().flat_map(|(_, grant)| grant.shards.iter()).collect();
         let escrow = world.ledger.balance(Account::JobEscrow(id)).unsigned_abs();
-        let needed = running.len() as u128 * u128::from(tasks.time_limit.0) * 1000;
-        assert!(escrow >= needed, "{id} has {escrow} in escrow for tasks that may cost {needed}");
+        // A job keeps the prices of its submission, and only the latest ones are public.
+        if let Some(table) = world.ledger.prices().filter(|table| table.version == job.prices) {
+            let Price(rate) = Price::of(table, &job.submitted.kind).unwrap();
+            let each = u128::from(tasks.time_limit.0) * u128::from(rate.num) / u128::from(rate.den) / 1000;
+            let needed = running.len() as u128 * each;
+            assert!(escrow >= needed, "{id} has {escrow} in escrow for tasks that may cost {needed}");
+        }
         assert_eq!(hold.amount.0, job.charged + escrow, "the hold of {id}");
         assert!(job.submitted.limits.max_credits.is_none_or(|max| hold.amount <= max), "{id} exceeds its limit");
     }
