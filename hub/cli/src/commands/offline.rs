@@ -96,7 +96,7 @@ fn check_all(
     let mut report = verifier.finish();
     let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
     if let Some(fault) = report.fault.as_mut().filter(|fault| starts_at_head && fault.code == FaultCode::HeadMissing) {
-        fault.detail = "the expected head is that of the snapshot, which it cannot vouch for; list the export that \
+        fault.detail = "the expected head is that of the snapshot, which it cannot confirm; list the export that \
             ends there first, or expect a later head"
             .into();
     }

@@ -12,7 +12,7 @@ const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
 /// Chooses among results of open jobs that one agent has just signed: a random sample, and those that look wrong.
 ///
-/// Tasks are never chosen. Their client could convict an honest agent with a program whose results differ.
+/// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
     let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].tasks.is_none()).collect();
