@@ -169,7 +169,7 @@ impl Explainer<'_> {
 
     /// Suggests the `max_credits` that a job with tasks needs for one more.
     fn higher_limit(&self, id: JobId, job: &Job) -> Option<Suggestion> {
-        let needed = Credits(job.hold.map_or(0, |hold| hold.amount.0) + Escrow::of(self, id)?.shortfall(1));
+        let needed = Escrow::of(self, id)?.hold_for_one();
         (needed > job.submitted.limits.max_credits?).then(|| Suggestion {
             change: format!("raise the job's limit to at least {needed} credits"),
             command: Some(format!("forge job set {id} --max-credits {needed}")),

@@ -208,6 +208,13 @@ impl Jobs {
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
         let job = &self[id];
         self.unfunded.set_member((job.project(), (job.hold.is_none(), id)), is_unfunded);
+        self.capped.remove(&id);
+    }
+
+    /// Takes an unfunded job out of its project's queue while its own limit stops it, or gives it its place back.
+    pub(crate) fn set_capped(&mut self, id: JobId, is_capped: bool) {
+        self.set_unfunded(id, !is_capped);
+        self.capped.set_member(id, is_capped);
     }
 
     /// Records whether a project can fund its first unfunded job now, or may be able to after midnight.

@@ -54,6 +54,9 @@ pub struct Jobs {
     /// Jobs whose current stage or next task is waiting for credits or accumulator memory, in the order of funding.
     /// New jobs (`true`) come after admitted ones, which free what they hold only by finishing.
     unfunded: CowMap<(ProjectId, (bool, JobId)), ()>,
+    /// Unfunded jobs that need more than their own `max_credits`. They are kept out of `unfunded`, because nothing that
+    /// their project gains can help them.
+    capped: CowMap<JobId, ()>,
     /// Projects that can fund their first unfunded job now.
     fundable: CowMap<ProjectId, ()>,
     /// Projects that cannot, and whose daily limit resets at midnight.
@@ -74,7 +77,7 @@ pub struct Jobs {
     retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -187,7 +190,8 @@ impl Jobs {
 
     /// Returns whether a job's current stage is waiting for credits or accumulator memory.
     pub fn is_unfunded(&self, id: JobId) -> bool {
-        self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.hold.is_none(), id))))
+        self.capped.contains(&id)
+            || self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.hold.is_none(), id))))
     }
 
     /// Returns the job that a project funds next. The order is FIFO, so that small jobs cannot starve a large one.

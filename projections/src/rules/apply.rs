@@ -158,6 +158,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     // A result can arrive after its job has retired.
     if let Some(job) = job_of(now.index, event).filter(|job| !world.jobs.may_be_retired(*job)) {
         world.jobs.touch(job, now);
+        jobs::funding::refresh_job(world, job);
         metering::refresh(world, job);
         jobs::retirement::refresh(world, job);
     }

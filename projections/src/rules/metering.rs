@@ -73,7 +73,10 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
     if is_starved || job.is_starved {
         world.jobs.set_starved(id, is_starved);
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
-        funding::refresh(world, world.jobs[id].project());
+        match is_starved {
+            true => funding::refresh_job(world, id),
+            false => funding::refresh(world, world.jobs[id].project()),
+        }
     }
     world.batch.metered.insert(id);
 }

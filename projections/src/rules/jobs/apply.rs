@@ -23,8 +23,6 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
 pub fn changed(world: &mut World, e: &JobChanged) {
     world.jobs.change(e, world.batch.index);
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
-    // A higher credit limit may let a waiting job run.
-    funding::refresh(world, world.jobs[e.job].project());
 }
 
 /// Fails the jobs whose effect has now died with two leaders, because its input may crash every leader.

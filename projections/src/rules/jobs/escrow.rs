@@ -45,6 +45,11 @@ impl<'w> Escrow<'w> {
         self.needed_for(count).saturating_sub(self.balance)
     }
 
+    /// Returns what the job's hold has to be before one more task can start.
+    pub fn hold_for_one(&self) -> Credits {
+        Credits(self.job.hold.map_or(0, |hold| hold.amount.0) + self.shortfall(1))
+    }
+
     /// Returns what can still be added, and the limit that decides that.
     fn headroom(&self) -> (u128, Limit) {
         let (world, id) = (self.world, self.job.project());

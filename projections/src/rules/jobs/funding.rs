@@ -101,6 +101,27 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
 }
 
+/// Re-evaluates whether a job that is waiting for credits is stopped by its own limit, and so must not hold up others.
+///
+/// Call it whenever the job changes.
+pub fn refresh_job(world: &mut World, id: JobId) {
+    if world.jobs.is_unfunded(id) {
+        let is_capped = exceeds_own_limit(world, id);
+        world.jobs.set_capped(id, is_capped);
+        refresh(world, world.jobs[id].project());
+    }
+}
+
+/// Returns whether funding a job's current stage, or its next task, would exceed its `max_credits`.
+fn exceeds_own_limit(world: &World, id: JobId) -> bool {
+    let job = &world.jobs[id];
+    let Some(max) = job.submitted.limits.max_credits else { return false };
+    match Escrow::of(world, id) {
+        Some(escrow) => escrow.shortfall(1) > 0 && escrow.hold_for_one() > max,
+        None => stage_price(world, id).is_some_and(|price| job.hold.map_or(0, |hold| hold.amount.0) + price.0 > max.0),
+    }
+}
+
 /// Starts a job's current stage, for which credits have been reserved, or adds to the escrow of a job with tasks.
 pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let (now, job) = (world.now(), &world.jobs[e.job]);
