@@ -1,12 +1,14 @@
 //! Requeueing shards whose attempt ended without a result, and deciding when to give up on their job.
 
 use crate::adapter::Adapter;
+use crate::demand::Demand;
 use crate::jobs::Failure;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::decide::fail;
 use crate::rules::tasks;
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
 use crate::world::{ReportedFailure, World};
+use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -119,6 +121,11 @@ pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
 /// Returns the connected agents that can be given a shard, now or later.
 pub fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
     let demand = world.scheduler.work(job).expect("the job is open and admitted").demand(&world.jobs[job], shard);
+    candidates_for(world, demand)
+}
+
+/// Returns the connected agents that can be given a shard with this demand, now or later.
+pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Iterator<Item = AgentId> {
     world.agents.connected().filter(move |id| {
         world.agents[*id].accepts_work()
             && world.scheduler.workers().meets(*id, &demand)

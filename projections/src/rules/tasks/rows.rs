@@ -6,7 +6,7 @@ use crate::jobs::{Failure, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
-use crate::rules::scheduling::retry::LAST_ATTEMPT;
+use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
 use crate::scheduler::{Rerun, TaskHistory};
 use crate::world::{RetiredChange, RowOutcome, TaskRow, World};
 use alloc::format;
@@ -51,12 +51,12 @@ fn next_run(
     let work = world.scheduler.work(lease.job)?;
     let history = work.task_history(lease.shard);
     if verdict == TaskVerdict::OutOfMemory {
-        let mut demand = work.demand(&world.jobs[lease.job], lease.shard).into_owned();
+        let mut demand = work.demand(&world.jobs[lease.job], lease.shard);
         let before = demand.required.mem_bytes_min;
         let raised = before.saturating_mul(2).min(policy.max_memory_bytes.unwrap_or(0));
-        demand.required.mem_bytes_min = raised;
-        // Otherwise the task would wait for ever, and its row would never say how much memory it had.
-        if raised > before && world.scheduler.workers().any_meets(&demand) {
+        demand.to_mut().required.mem_bytes_min = raised;
+        // An agent that is offline may never return. The task would wait for ever, and no row would say why.
+        if raised > before && candidates_for(world, demand).next().is_some() {
             return Some((RequeueReason::OutOfMemory, TaskHistory { memory_bytes: Some(raised), ..history }));
         }
     }
