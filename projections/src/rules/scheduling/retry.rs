@@ -56,9 +56,11 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         would_recur(adapter, &reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
+    // A client that sets its own limit of attempts wants to hear about any failure.
+    let own_limit = job.submitted.limits.max_attempts;
     let is_exhausted = !is_excused(reason)
-        && attempts >= job.submitted.limits.max_attempts.unwrap_or(ATTEMPTS_MAX)
-        && is_widely_tried(world, id, first);
+        && attempts >= own_limit.unwrap_or(ATTEMPTS_MAX)
+        && (own_limit.is_some() || is_widely_tried(world, id, first));
     let is_plan_in_doubt = world.verification.recalls().doubted_before(id, job.stage_number_of(first)).is_some();
     let retry_count = world.scheduler.work(id).map_or(0, |work| work.retry_count());
     let log = || reported.as_ref().map(quote_log).unwrap_or_default();
@@ -114,7 +116,7 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
 }
 
 /// Returns the agents that recently failed a shard.
-pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
+fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
     world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
 }
 
@@ -135,7 +137,7 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
 
 /// Returns whether agents of two providers have failed a shard, or no second provider is available. Otherwise one
 /// provider's agents could collude to fail other people's jobs.
-pub fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
+fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
     let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
     failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, shard, first)
@@ -149,12 +151,12 @@ pub(super) fn has_other_provider(world: &World, job: JobId, shard: ShardIndex, p
 /// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.
 ///
 /// One broken machine gets the same shard again and again while the others are busy, and must not fail everyone's jobs.
-/// A client that sets its own limit of attempts wants to hear about any failure.
-fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
-    let failed = failed_by(world, job, shard);
-    world.jobs[job].submitted.limits.max_attempts.is_some()
-        || is_corroborated(world, job, shard)
-            && (failed.len() >= AVOID_COUNT_MAX || candidates(world, job, shard).all(|id| failed.contains(&id)))
+/// Agents that are excluded from the job are known to be broken, so they do not count.
+pub fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
+    let (failed, demand) = (failed_by(world, job, shard), world.jobs[job].demand(shard));
+    is_corroborated(world, job, shard)
+        && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
+            || candidates(world, job, shard).all(|id| failed.contains(&id)))
 }
 
 /// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.

@@ -8,8 +8,8 @@ use crate::jobs::Progress;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::scheduling::retry::{
-    AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, failed_by,
-    is_corroborated, one_line, would_recur,
+    AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, is_widely_tried,
+    one_line, would_recur,
 };
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
 use crate::world::{ReportedFailure, RetiredChange, RowOutcome, World};
@@ -56,14 +56,6 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         None => (ShardAbandoned::LOST.into(), format!("no result after attempt {attempt} ({})", reason.name())),
     };
     d.emit(ShardAbandoned { job: id, agent, shards, code, detail });
-}
-
-/// Returns whether enough agents that are not excluded have failed a task to blame it: as many as are remembered, or all.
-fn is_widely_tried(world: &World, job: JobId, task: ShardIndex) -> bool {
-    let (failed, demand) = (failed_by(world, job, task), world.jobs[job].demand(task));
-    is_corroborated(world, job, task)
-        && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
-            || candidates(world, job, task).all(|id| failed.contains(&id)))
 }
 
 /// Excludes an agent that is failing a job. If all others are failing it too, the job is at fault and none is excluded.
