@@ -66,6 +66,8 @@ pub struct Retry {
     pub pending: bool,
     /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
     pub overruns: u32,
+    /// The number of attempts that found their agent's disk full.
+    pub(crate) full_disk_count: AttemptNumber,
     /// The attempts that were lost with their agents, most recent first. These may yet report a crash.
     pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
     /// The agents that crashed while they were running the shard, most recent first.
@@ -377,6 +379,7 @@ impl Scheduler {
                 remember(&mut retry.crashed, agent);
             }
             retry.overruns += u32::from(e.reason == RequeueReason::Expired);
+            retry.full_disk_count += AttemptNumber::from(e.reason == RequeueReason::DiskFull);
             retry.attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
             (retry.ready_at, retry.origin, retry.pending) = (ready_at, now.index, true);
             self.backoff.set_member((ready_at, e.job, shard), !work.is_paused);

@@ -20,6 +20,8 @@ pub const ATTEMPTS_MAX: u16 = 5;
 pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
 pub const PERMANENT_ATTEMPTS: u16 = 2;
+/// The limit for attempts that find a disk full. They take about five minutes, in which other shards may free the space.
+const FULL_DISK_ATTEMPTS_MAX: u16 = 16;
 /// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
 /// like any other, because an agent chooses the size of its result.
 const OVERSIZED_RESULT: [&str; 2] = [Failure::HUB_MEMORY, ShardReportedFailed::OVER_QUOTA];
@@ -74,6 +76,13 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
             detail += &format!(". Hint: {}", adapter.advice(code));
         }
         fail(d, id, Failure::new(code, detail));
+    } else if reason == RequeueReason::DiskFull && fits_no_disk(world, id, first) {
+        let detail = format!(
+            "shard {id}.{first} found its agent's disk full {FULL_DISK_ATTEMPTS_MAX} times{}. Hint: free disk space on \
+             the agents, or add one that has more",
+            log()
+        );
+        fail(d, id, Failure::new(Failure::ATTEMPTS, detail));
     } else if is_exhausted || attempt >= LAST_ATTEMPT {
         let plural = if attempts == 1 { "" } else { "s" };
         let detail = format!(
@@ -157,6 +166,12 @@ pub fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
             || candidates(world, job, shard).all(|id| failed.contains(&id)))
+}
+
+/// Returns whether a shard has found disks full for so long, and on so many agents, that it should be given up.
+pub fn fits_no_disk(world: &World, job: JobId, shard: ShardIndex) -> bool {
+    let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
+    retry.is_some_and(|retry| retry.full_disk_count >= FULL_DISK_ATTEMPTS_MAX) && is_widely_tried(world, job, shard)
 }
 
 /// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.

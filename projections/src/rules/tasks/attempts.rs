@@ -8,8 +8,8 @@ use crate::jobs::Progress;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::scheduling::retry::{
-    AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, is_widely_tried,
-    one_line, would_recur,
+    AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, fits_no_disk,
+    is_widely_tried, one_line, would_recur,
 };
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
 use crate::world::{ReportedFailure, RetiredChange, RowOutcome, World};
@@ -42,6 +42,9 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     // These attempts may have run the program, and a client's own limit says how often that may happen.
     let is_strict = own_limit.is_some() && matches!(reason, RequeueReason::Expired | RequeueReason::Crashed);
     let is_exhausted = |task: &ShardIndex| {
+        if reason == RequeueReason::DiskFull {
+            return fits_no_disk(world, id, *task);
+        }
         !is_excused(reason)
             && counted_attempts(world, id, &Runs::one(*task), attempt) >= limit
             && (is_strict || is_widely_tried(world, id, *task))
