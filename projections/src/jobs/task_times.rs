@@ -23,6 +23,11 @@ impl TaskTimes {
         DurationMs(if self.count == 0 { SHORT_MS_MAX } else { self.mean_ms })
     }
 
+    /// Returns whether no task has had a result.
+    pub(crate) fn is_empty(self) -> bool {
+        self.count == 0
+    }
+
     pub(crate) fn are_known(self) -> bool {
         self.count >= KNOWN_COUNT_MIN
     }

@@ -130,14 +130,15 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
 pub fn failed(world: &mut World, e: &JobFailed) {
     // The cause follows from the log alone, so a follower reports the same one as the leader.
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
+    let requeued = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
     let cause = pending.map(|pending| pending.cause).or_else(|| match e.code.as_str() {
         Failure::DEADLINE => None,
-        Failure::TASKS => world.jobs.tasks_failed_at(e.job),
+        Failure::TASKS => world.jobs.tasks_failed_at(e.job).or(requeued),
         Failure::DEPENDENCY => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
         Failure::QUOTA | Failure::NO_PRICE | Failure::ACCUMULATOR_TOO_LARGE => {
             world.jobs[e.job].stages.last().map(|stage| stage.planned)
         }
-        _ => world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended),
+        _ => requeued,
     });
     world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
     finish(world, e.job, JobState::Failed, Some(Failure::new(&e.code, &e.detail)));

@@ -4,9 +4,10 @@
 //! is abandoned only once the agents that remain have failed it, so it cannot use up its attempts on a broken machine.
 
 use super::rows;
-use crate::jobs::Progress;
+use crate::jobs::{Failure, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
+use crate::rules::jobs::decide::fail;
 use crate::rules::scheduling::retry::{
     AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, fits_no_disk,
     is_widely_tried, one_line, would_recur,
@@ -20,6 +21,8 @@ use forge_event::*;
 
 /// Maximum number of agents that are excluded from one job at a time.
 const EXCLUDED_AGENTS_MAX: usize = 1024;
+/// A job stops if this many of its first tasks are abandoned before any task has a result.
+const FIRST_TASK_COUNT: ShardIndex = 10;
 
 /// Returns whether an attempt that ended for this reason may have ended because its agent is broken.
 fn is_agents_failure(reason: RequeueReason) -> bool {
@@ -58,7 +61,28 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         Some(ReportedFailure { code, log }) => (code, one_line(&log)),
         None => (ShardAbandoned::LOST.into(), format!("no result after attempt {attempt} ({})", reason.name())),
     };
-    d.emit(ShardAbandoned { job: id, agent, shards, code, detail });
+    d.emit(ShardAbandoned { job: id, agent, shards, code, detail: detail.clone() });
+    if cannot_start(d.world, id) {
+        let job = &d.world.jobs[id];
+        let left = job.shard_count - job.failed_task_count;
+        let detail = format!(
+            "no agent could run any of the first {FIRST_TASK_COUNT} tasks, so the job stopped with {left} unfinished \
+             (set `max_failures` to go on regardless). Last error: {detail}"
+        );
+        fail(d, id, Failure::new(Failure::TASKS, detail));
+    }
+}
+
+/// Returns whether a job's remaining tasks are not worth trying, because its first ones were abandoned and none has run.
+///
+/// They are the first by number. The first to finish could be a few bad rows among long tasks that are running well.
+fn cannot_start(world: &World, id: JobId) -> bool {
+    let (job, work) = (&world.jobs[id], world.scheduler.work(id).expect("only tasks of open jobs are abandoned"));
+    job.tasks.is_some_and(|tasks| tasks.max_failures.is_none())
+        && job.task_times.is_empty()
+        && job.succeeded_task_count == 0
+        && !job.is_complete()
+        && (0..FIRST_TASK_COUNT).all(|task| work.is_accepted(task))
 }
 
 /// Excludes an agent that is failing a job. If all others are failing it too, the job is at fault and none is excluded.
