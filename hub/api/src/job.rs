@@ -40,7 +40,8 @@ pub struct Progress {
     /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
     /// All stages weigh equally, including those not planned yet, and running shards count as far as they have got.
-    /// Decreases only if an attempt is lost or results are recalled, and reaches 100 only when the job succeeds.
+    /// Decreases only if an attempt is lost or results are recalled, and reaches 100 only when the job succeeds or
+    /// all of its tasks have finished.
     pub percent: u64,
     /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -303,7 +304,7 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
 }
 
 fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
-    if job.state == JobState::Succeeded {
+    if job.state == JobState::Succeeded || (job.state.is_final() && job.tasks.is_some() && job.is_complete()) {
         return 100;
     }
     let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };

@@ -123,9 +123,16 @@ impl Shard {
         let stage = job.stages.iter().position(in_stage)?;
         let work = world.scheduler.work(id.job);
         let retry = work.and_then(|w| w.retry(id.shard));
-        let done = work.is_some_and(|w| w.is_accepted(id.shard));
         let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
         let accepted = own().find(|a| a.outcome == Some(AttemptOutcome::Accepted));
+        let done = match work {
+            Some(work) => work.is_accepted(id.shard),
+            // Tasks keep their results even if their job fails or is cancelled.
+            None => {
+                let is_reused = job.submitted.reuses.as_ref().is_some_and(|reuse| !reuse.pending.contains(id.shard));
+                job.tasks.is_some() && (job.is_complete() || accepted.is_some() || is_reused)
+            }
+        };
         let live = own().find(|a| a.outcome.is_none());
         let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
         let state = match () {

@@ -35,7 +35,11 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     let spec = json!({"argv": ["sh", "-c", script], "each": [{"table": table}], "outputs": ["out"]});
     let body = json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}});
     let job = Job::submit(&client, body).await;
-    assert_eq!(job.finished(&client).await["error"]["code"], "tasks-failed");
+    let finished = job.finished(&client).await;
+    assert_eq!(finished["error"]["code"], "tasks-failed");
+    assert_eq!(finished["progress"]["percent"], 100);
+    let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
+    assert!((0..5).all(|task| shards["data"][task]["state"] == "verified"), "{shards}");
     let tasks = format!("/v1/jobs/{}/tasks", job.id);
 
     for (query, expected) in [
