@@ -1,6 +1,6 @@
-"""Measures the per-task overhead of `forge run` against its peers, and how a job of a million tasks scales.
+"""Measures the overhead of `forge run` against its peers, the latency of live logs, and a job of a million tasks.
 
-    FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [scale]
+    FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [logs] [scale]
 
 `overhead` needs GNU parallel and `pip install hyperqueue`; a missing peer is reported as skipped. Each runs `/bin/true`
 10,000 times on two slots. Only Forge Hub records every task durably and runs it in a sandbox. Prints NDJSON.
@@ -11,6 +11,7 @@ import json
 import os
 import resource
 import shutil
+import statistics
 import subprocess
 import sys
 import time
@@ -19,6 +20,8 @@ from rig import FORGE, cluster, cpu_seconds, forge
 
 TASKS = int(os.environ.get("TASKS", 10_000))
 SCALE_TASKS = 100 * TASKS
+LOG_LINES = 30
+LOG_LATENCY_S_MAX = 2
 
 # Prints the time from submission to completion, which leaves out starting Python and the cluster.
 HYPERQUEUE = f"""
@@ -70,6 +73,19 @@ def overhead():
         report(bench="overhead", tool=tool, tasks=TASKS, wall_s=wall_s, cpu_s=cpu_s, cpu_of_xargs=cpu_s / runs["xargs"][1], **parts)
 
 
+def logs():
+    """Times each line from a task's print to its arrival from `forge job logs --follow`."""
+    # The pause is no multiple of a polling interval, so lines are printed at every phase of it.
+    script = f"for _ in $(seq {LOG_LINES}); do date +%s.%N; sleep 0.37; done"
+    with cluster():
+        job = forge("run", "--each", "n=1..2", "--detach", "-o", "id", "--", "sh", "-c", script)
+        with subprocess.Popen([FORGE, "job", "logs", job, "--follow"], stdout=subprocess.PIPE, text=True) as follower:
+            latencies = [time.time() - float(line.split()[-1]) for line in follower.stdout]
+    assert follower.returncode == 0 and len(latencies) == 2 * LOG_LINES, (follower.returncode, latencies)
+    report(bench="logs", lines=len(latencies), median_s=statistics.median(latencies), max_s=max(latencies))
+    assert max(latencies) <= LOG_LATENCY_S_MAX, f"a line took more than {LOG_LATENCY_S_MAX} s to appear"
+
+
 def anonymous_mib(pid):
     with open(f"/proc/{pid}/status") as file:
         return next(int(line.split()[1]) / 1024 for line in file if line.startswith("RssAnon:"))
@@ -91,6 +107,6 @@ def scale():
     report(bench="scale", tasks=SCALE_TASKS, submit_s=submit_s, hub_mib_after_tasks=memory, paging_s=paging_s)
 
 
-for bench in (overhead, scale):
+for bench in (overhead, logs, scale):
     if bench.__name__ in (sys.argv[1:] or [bench.__name__]):
         bench()
