@@ -71,6 +71,9 @@ request! {
         /// How long each task may run. Only for a job with tasks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time_limit: Option<String> = optional(formats::duration()),
+        /// The digest of a manifest of input files, in place of the original's. Only for a job with tasks.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        inputs: Option<String> = optional(Type::Blob),
         /// Run only the tasks that did not succeed. The new job also has the rows and files of those that did.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failed_only: Option<bool> = optional(Type::Boolean),
@@ -143,10 +146,12 @@ pub struct Retry {
 /// # Errors
 /// One fault per invalid field of `body`.
 pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Result<Retry, Vec<FieldFault>> {
-    let RetryRequest { time_limit, failed_only, .. } = Request::read(body)?;
+    let RetryRequest { time_limit, inputs, failed_only, .. } = Request::read(body)?;
     let is_failed_only = failed_only == Some(true);
     let mut faults = Faults::default();
-    for (pointer, is_set) in [("/time_limit", time_limit.is_some()), ("/failed_only", is_failed_only)] {
+    let for_tasks =
+        [("/time_limit", time_limit.is_some()), ("/inputs", inputs.is_some()), ("/failed_only", is_failed_only)];
+    for (pointer, is_set) in for_tasks {
         if is_set && !has_tasks {
             let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
             faults.add(pointer, "out-of-range", detail, "omit it to retry the whole job");
@@ -155,8 +160,10 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Re
     fields::finish(faults, Some(()))?;
     let mut patch = body.as_object().cloned().unwrap_or_default();
     patch.remove("failed_only");
-    if let Some(limit) = patch.remove("time_limit") {
-        patch.insert("spec".into(), json!({"time_limit": limit}));
+    let of_spec = ["time_limit", "inputs"].into_iter().filter_map(|name| patch.remove_entry(name));
+    let spec: serde_json::Map<String, Value> = of_spec.collect();
+    if has_tasks {
+        patch.insert("spec".into(), spec.into());
     }
     let mut request = request_of(job);
     if let Some(labels) = request.get_mut("labels").and_then(Value::as_object_mut) {
@@ -235,19 +242,21 @@ mod tests {
     }
 
     #[test]
-    fn retry_of_tasks_changes_only_the_listed_requirements_and_the_time_limit() {
+    fn retry_of_tasks_changes_only_the_listed_settings() {
         let requirements = Requirements { cpus: 2, mem_bytes_min: 100, ..Requirements::default() };
         let job = JobSubmitted { spec: br#"{"argv":["true"],"time_limit":"1h"}"#.to_vec(), requirements, ..job() };
-        let body = json!({"failed_only": true, "time_limit": "2h", "requirements": {"mem_bytes_min": 200}});
+        let inputs = Digest::of(b"[]").to_string();
+        let body = json!({"failed_only": true, "time_limit": "2h", "inputs": inputs,
+            "requirements": {"mem_bytes_min": 200}});
         let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, true).expect("valid");
         assert!(is_failed_only && request.get("failed_only").is_none(), "{request}");
-        assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h"}));
+        assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "inputs": inputs}));
         let required = &request["requirements"];
         assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));
 
         let faults = retry(&body, JobId(7), &job, false).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
-        assert_eq!(pointers, ["/time_limit", "/failed_only"]);
+        assert_eq!(pointers, ["/time_limit", "/inputs", "/failed_only"]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::after::After;
 use super::job_options::labels;
 use super::submit::without_unset;
 use super::tasks::Resources;
-use super::{CommandResult, Session, job, sweep};
+use super::{CommandResult, Session, job, run, sweep};
 use crate::body::{Body, to_json};
 use crate::client::Request;
 use crate::fail::Failure;
@@ -75,13 +75,17 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
 #[command(after_help = "Examples:
   forge job retry last --wait
   forge job retry j1842 --deadline 4h
-  forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed")]
+  forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed
+  forge job retry last --failed --input sim.py          the same, after fixing a bug in sim.py")]
 pub struct Retry {
     /// Job or sweep ID, name prefix, or `last`
     id: String,
     /// Run only the tasks of a command that did not succeed; the new job has the complete table
     #[arg(long)]
     failed: bool,
+    /// Replace or add input files of a command; the others stay as they were submitted
+    #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
+    inputs: Vec<String>,
     #[command(flatten)]
     resources: Resources,
     #[command(flatten)]
@@ -94,7 +98,7 @@ pub struct Retry {
 }
 
 pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
-    let Retry { id, failed, resources, after, changes, wait } = options;
+    let Retry { id, failed, inputs, resources, after, changes, wait } = options;
     let mut body = to_json(&changes.request()?);
     if let Some(after) = after.resolve(&session.client).await? {
         body["after"] = to_json(&after);
@@ -107,12 +111,19 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     }
     // Only the failed jobs of a sweep are ever retried.
     if ids::is_sweep(id) {
+        if !inputs.is_empty() {
+            let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a sweep"));
+            return Err(failure.with_fix("submit a new sweep with the other files"));
+        }
         return sweep::retry(session, id, &body, *wait).await;
     }
     if *failed {
         body["failed_only"] = true.into();
     }
     let id = ids::JOB.find(&session.client, id).await?;
+    if !inputs.is_empty() {
+        body["inputs"] = run::update_inputs(session, &id, inputs).await?.to_string().into();
+    }
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
     if *wait {
         output::hint(session.global.output, &format!("submitted {}", job.id));

@@ -56,6 +56,19 @@ fn script_runs_over_a_csv_in_one_command() {
 }
 
 #[test]
+fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
+    let (home, _dev) = start(&[("a.in", "1\n"), ("b.in", "bad\n"), ("c.in", "3\n"), ("sim.sh", "grep -x 1 $1")]);
+    forge(&home, "run --each f=@*.in --input sim.sh -- sh sim.sh {f}", "").with(3);
+    for (name, contents) in [("sim.sh", "cat *.in unit"), ("b.in", "2\n"), ("unit", "m\n")] {
+        fs::write(home.path(&format!("project/{name}")), contents).expect("a file");
+    }
+    let retry = forge(&home, "job retry last --failed --input sim.sh b.in unit --wait", "").with(0);
+    retry.and_error("replacing 2 input files, and adding `unit`").and_error("(1 reused)");
+    let logs = forge(&home, "job logs last", "").with(0).stdout;
+    assert_eq!(logs, "[0 f=a.in] 1\n[1 f=b.in] 2\n[1 f=b.in] m\n[2 f=c.in] 3\n[2 f=c.in] m\n");
+}
+
+#[test]
 fn single_command_behaves_like_a_local_one() {
     let (home, _dev) = start(&[("made", "stale")]);
     let run = forge(&home, "run --output made", r"printf 'a\377\033[0m'; printf oops >&2; echo fresh > made").with(0);

@@ -4,10 +4,12 @@ mod arguments;
 mod inputs;
 mod options;
 mod request;
+mod retry;
 mod single;
 mod upload;
 
 pub use options::Run;
+pub use retry::update_inputs;
 
 use super::tasks::{self, Existing, Save};
 use super::{CommandResult, Session, job_output};

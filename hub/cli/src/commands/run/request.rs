@@ -78,8 +78,8 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
 
     // Reading the inputs can take minutes, so it comes last.
     if !inputs.files.is_empty() {
-        let manifest = serde_json::to_vec(&blobs.add_inputs(&inputs)?).expect("a manifest serializes to JSON");
-        body["spec"]["inputs"] = blobs.add("inputs.json", manifest.into()).to_string().into();
+        let manifest = blobs.add_inputs(&inputs)?;
+        body["spec"]["inputs"] = blobs.add_manifest(&manifest).to_string().into();
     }
     Ok(Prepared { body, blobs, task_count })
 }

@@ -57,6 +57,10 @@ impl Blobs {
         digest
     }
 
+    pub fn add_manifest(&mut self, manifest: &[InputFile]) -> Digest {
+        self.add("inputs.json", serde_json::to_vec(manifest).expect("a manifest serializes to JSON").into())
+    }
+
     /// Reads all inputs, and returns their manifest. Identical files are stored once.
     pub fn add_inputs(&mut self, inputs: &Inputs) -> Result<Vec<InputFile>, Failure> {
         self.add_packed(inputs, PACK_BYTES_MEAN)

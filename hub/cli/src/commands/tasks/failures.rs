@@ -56,7 +56,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     }
     if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
         output::err(&format!("Retry:  forge job retry {id} --failed{} --wait", larger_limits(job, &examples)));
-        output::err("        (with the files that were submitted; after changing them, use `forge run` again)");
+        output::err("        (add `--input FILE` for each file that you have changed since)");
     }
     Ok(())
 }
