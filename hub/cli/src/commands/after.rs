@@ -1,11 +1,12 @@
 //! `--after`, which `forge submit`, `forge run` and `forge job retry` share.
 
 use super::sweep;
-use crate::client::Client;
-use crate::fail::Failure;
+use crate::client::{Client, Request};
+use crate::fail::{AUTH, Failure, NOT_FOUND, USAGE};
 use crate::ids;
 use clap::Args;
 use forge_api::dependency::DependencyRequest;
+use forge_api::job::{Job, JobState};
 
 #[derive(Args, Default)]
 pub struct After {
@@ -25,6 +26,7 @@ impl After {
             let (name, folder) = split(text);
             if !ids::is_sweep(name) {
                 let job = ids::JOB.find(client, name).await?;
+                check_can_succeed(client, &job).await?;
                 dependencies.push(DependencyRequest { job, folder: folder.map(String::from) });
                 continue;
             }
@@ -33,6 +35,10 @@ impl After {
                 let fix = "submit the rest, or name each job with its own `--after`";
                 return Err(Failure::usage(format!("sweep {name} is incomplete: {shortfall}")).with_fix(fix));
             }
+            if let Some(row) = sweep.rows.iter().find(|row| is_unsuccessful(row.state)) {
+                let fix = format!("run `forge job retry {name}`, then repeat this command");
+                return Err(dependency_failed(&format!("{} of sweep {name}", row.job), row.state).with_fix(fix));
+            }
             dependencies.extend(sweep.rows.into_iter().map(|row| {
                 let folder = folder.map(|folder| subfolder(folder, &row.job));
                 DependencyRequest { job: row.job, folder }
@@ -40,6 +46,34 @@ impl After {
         }
         Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))
     }
+}
+
+/// Rejects a job that has failed or was cancelled. The hub would too, but only after the inputs have been uploaded.
+async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
+    let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await {
+        // Submitting does not require the right to read, and the hub reports an unknown job itself.
+        Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
+        job => job?,
+    };
+    if !is_unsuccessful(job.state) {
+        return Ok(());
+    }
+    let failed = if job.tasks.is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
+    Err(dependency_failed(id, job.state)
+        .with_fix(format!("`forge job retry {id}{failed}` runs it again as a new job, and prints the new ID"))
+        .with_fix(format!("then repeat this command with that ID in place of {id}")))
+}
+
+fn is_unsuccessful(state: JobState) -> bool {
+    matches!(state, JobState::Failed | JobState::Cancelled)
+}
+
+fn dependency_failed(job: &str, state: JobState) -> Failure {
+    Failure::new(
+        USAGE,
+        "dependency-failed",
+        format!("`--after` needs a job that can succeed, but {job} {}", state.outcome()),
+    )
 }
 
 /// Splits `JOB=FOLDER`, and drops what a shell's completion adds around the folder.

@@ -37,6 +37,7 @@ fn script_runs_over_a_csv_in_one_command() {
         start(&[("params.csv", "n,note\n1,a\n2,\"b, c\"\n3,d\n"), ("ragged.csv", "n\n1\n2,3\n"), ("sim.sh", script)]);
     forge(&home, "run --each params.csv -- sh sim.sh {n}", "").with(2).and_error("add `--input sim.sh`");
     forge(&home, "run --each ragged.csv --input sim.sh -- sh sim.sh {n}", "").with(2).and_error("ragged.csv: line 3");
+    forge(&home, "run -- echo {n}", "").with(2).and_error("`--each NAME=A,B,C`");
     assert_eq!(home.json(&["blob", "list"])["data"], json!([]), "a rejected command uploads nothing");
 
     let line = "run --each params.csv --input sim.sh --output out --save saved -o csv -- sh sim.sh {n}";
@@ -59,6 +60,7 @@ fn script_runs_over_a_csv_in_one_command() {
 fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
     let (home, _dev) = start(&[("a.in", "1\n"), ("b.in", "bad\n"), ("c.in", "3\n"), ("sim.sh", "grep -x 1 $1")]);
     forge(&home, "run --each f=@*.in --input sim.sh -- sh sim.sh {f}", "").with(3);
+    forge(&home, "run --after last -- true", "").with(2).and_error(" --failed` runs it again as a new job");
     for (name, contents) in [("sim.sh", "cat *.in unit"), ("b.in", "2\n"), ("unit", "m\n")] {
         fs::write(home.path(&format!("project/{name}")), contents).expect("a file");
     }

@@ -6,12 +6,23 @@ use super::inputs::{Inputs, default_name, relative};
 use super::options::Run;
 use crate::fail::Failure;
 use crate::output::{self, shell_word};
-use forge_adapters::command::{Pattern, is_name};
+use forge_adapters::command::{Axis, Pattern, is_name};
 use std::collections::BTreeMap;
 use std::path::Path;
 
 /// What separates the words of a shell script.
 const SEPARATORS: [char; 11] = [' ', '\t', '\n', ';', '|', '&', '(', ')', '<', '"', '\''];
+
+/// GNU parallel's replacement strings, each with the closest placeholder.
+const REPLACEMENT_STRINGS: [(&str, &str); 7] = [
+    ("{}", "{NAME}"),
+    ("{1}", "{NAME}"),
+    ("{.}", "{NAME.dir}/{NAME.stem}"),
+    ("{/}", "{NAME.name}"),
+    ("{//}", "{NAME.dir}"),
+    ("{/.}", "{NAME.stem}"),
+    ("{#}", "{task}"),
+];
 
 struct Mistake {
     detail: String,
@@ -149,6 +160,33 @@ fn one_word(program: &str) -> Option<Mistake> {
     Some(Mistake { detail: format!("`{program}` would be taken as the name of a program"), fix, is_certain: true })
 }
 
+/// Warns about the syntax of GNU parallel. It cannot be rejected, because `find -exec` and JSON use `{}` too.
+pub fn warn_about_parallel_syntax(command: &[String], axes: &[Axis]) {
+    if let Some(warning) = parallel_syntax(command, axes) {
+        output::warn(&warning);
+    }
+}
+
+fn parallel_syntax(command: &[String], axes: &[Axis]) -> Option<String> {
+    if command.iter().any(|word| word == ":::") {
+        return Some(
+            "`:::` reaches the program as it is; to run a task per value, pass `--each NAME=A,B,C` and write `{NAME}`"
+                .into(),
+        );
+    }
+    let name = match axes.first()? {
+        Axis::Values { name, .. } | Axis::Range { name, .. } => name.as_str(),
+        Axis::Table { .. } => "NAME",
+    };
+    let mut words = command.iter().flat_map(|word| word.split(SEPARATORS)).flat_map(|word| word.split(['=', '>']));
+    let (theirs, ours) =
+        words.find_map(|word| REPLACEMENT_STRINGS.iter().find(|(theirs, _)| word.starts_with(*theirs)))?;
+    Some(format!(
+        "`{theirs}` reaches the program as it is; for each task's value, write `{}`",
+        ours.replace("NAME", name)
+    ))
+}
+
 /// Warns if the names of files become part of a shell script, which splits them at spaces and may execute them.
 pub fn warn_about_script(command: &[String], file_parameters: &[String]) {
     if let Some(name) = parameter_in_script(command, file_parameters) {
@@ -225,6 +263,16 @@ mod tests {
         };
         assert!(is_noticed("wc {f}") && is_noticed("date > {f.stem}.txt"));
         assert!(!is_noticed("wc $1 ${f} {{f}} {foo}"));
+    }
+
+    #[test]
+    fn syntax_of_gnu_parallel_is_noticed() {
+        let axes = [Axis::Values { name: "f".into(), values: Vec::new() }];
+        let warning = |word: &str, axes: &[Axis]| parallel_syntax(&["echo".into(), word.into()], axes);
+        for (word, expected) in [("{}", "`{f}`"), ("wc >{/.}.txt", "`{f.stem}`"), (":::", "`{NAME}`")] {
+            assert!(warning(word, &axes).is_some_and(|text| text.ends_with(expected)), "{word}");
+        }
+        assert_eq!([warning("{f} {{}} a{1}", &axes), warning("{}", &[])], [None, None]);
     }
 
     #[test]

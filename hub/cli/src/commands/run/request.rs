@@ -25,6 +25,8 @@ const INLINE_BYTES_MAX: usize = 2048;
 const NAME_CHARS_MAX: usize = 32;
 /// The input that holds what `--stdin` has read.
 const STDIN: &str = ".forge-stdin";
+/// The fix for a placeholder in a job without parameters.
+const ADD_EACH: &str = "give the placeholder its values with `--each NAME=A,B,C` or `--each FILE.csv`, before the `--`";
 
 pub struct Prepared {
     pub body: Value,
@@ -58,13 +60,15 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
     }
     if let Some(name) = per_task.iter().find(|name| grid.file_parameters.iter().all(|known| known != *name)) {
         let failure = Failure::usage(format!("`--input {{{name}}}`: no table or list has a parameter named `{name}`"));
-        return Err(failure.with_fix("use the name of a column whose values are the paths of files or folders"));
+        let use_column = "use the name of a column whose values are the paths of files or folders";
+        return Err(failure.with_fix(if options.each.is_empty() { ADD_EACH } else { use_column }));
     }
     let mut spec = spec(options, &grid)?;
     let tables: Vec<&[u8]> = grid.tables.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
     arguments::check(options, &inputs, &grid.first_values, after.is_some())?;
+    arguments::warn_about_parallel_syntax(&options.command, &grid.axes);
     arguments::warn_about_script(&options.command, &grid.file_parameters);
 
     if options.stdin {
@@ -240,7 +244,9 @@ fn default_name(command: &[String]) -> Option<String> {
 fn rejected(options: &Run, faults: Vec<FieldFault>) -> Failure {
     let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
     let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);
-    let mut fixes: Vec<String> = faults.into_iter().filter_map(|fault| fault.fix).collect();
+    let lacks_each = options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown-placeholder");
+    let mut fixes = Vec::from_iter(lacks_each.then(|| ADD_EACH.to_owned()));
+    fixes.extend(faults.into_iter().filter_map(|fault| fault.fix));
     fixes.dedup();
     fixes.into_iter().fold(failure, Failure::with_fix)
 }
