@@ -82,6 +82,11 @@ pub struct SweepRow {
 }
 
 impl SweepRow {
+    /// Returns whether the job failed, was cancelled or has been recalled.
+    pub fn can_be_retried(&self) -> bool {
+        self.recalled || matches!(self.state, JobState::Failed | JobState::Cancelled)
+    }
+
     fn of(job: Job, numbers: Vec<(String, f64)>) -> SweepRow {
         let parameter = |(name, value): (String, String)| Some((name.strip_prefix(PARAMETER_PREFIX)?.into(), value));
         let [created_at, ended_at] = [Some(&job.created_at), job.ended_at.as_ref()].map(|at| text::time(at?).ok());

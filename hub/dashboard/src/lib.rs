@@ -127,6 +127,8 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}/tasks/{number}/file", get(pages::command::task::file))
         .route("/jobs/{id}/tasks/{number}/logs/{stream}", get(pages::command::logs::download))
         .route("/sweeps/{id}", get(pages::sweep::show))
+        .route("/sweeps/{id}/cancel", post(pages::sweep::cancel))
+        .route("/sweeps/{id}/retry", post(pages::sweep::retry))
         .route("/sweeps/{id}/jobs.csv", get(pages::sweep::csv))
         .route("/files", post(pages::files::upload))
         .route("/files/{digest}", get(pages::files::blob))

@@ -82,3 +82,24 @@ async fn jobs_link_to_their_sweep_and_their_dependencies() {
     let other = cluster.project("other").await;
     assert_eq!(browser.get(&format!("/sweeps/s01?project={other}")).await.status, 404);
 }
+
+#[tokio::test]
+async fn sweep_is_cancelled_and_retried_as_a_whole() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    for size in ["1", "2"] {
+        let mut body = null_job(1, 0);
+        body["labels"] = json!({"sweep": "s01", "each.size": size});
+        Job::submit(&client, body).await;
+    }
+    let browser = Browser::log_in(&client).await;
+    for (verb, cancelled) in [("cancel", json!(2)), ("retry", json!(null))] {
+        let mut actions = values(&browser.get("/sweeps/s01").await.text, "action");
+        actions.retain(|action| action.starts_with("/sweeps/s01/"));
+        assert_eq!(actions, [format!("/sweeps/s01/{verb}")]);
+        let sent = browser.send(Method::POST, &actions[0], &[("origin", &*client.url)], "").await;
+        assert_eq!((sent.status, &*sent.location), (303, "/sweeps/s01"), "{}", sent.text);
+        let sweep = client.get("/v1/sweeps/s01").await.is(200).json();
+        assert!(sweep["by_state"]["cancelled"] == cancelled && sweep["size"] == 2, "{sweep}");
+    }
+}

@@ -2,18 +2,29 @@
 
 use super::files;
 use crate::api::with_query;
-use crate::components::{Properties, link, page_header, percent_bar};
+use crate::components::{Properties, confirmation, link, page_header, percent_bar};
+use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::result_table::plot::{POINTS_MAX, Sample};
 use crate::result_table::{Cell, Column, PAGE_SIZE, Role, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
+use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, credits, grouped, rounded};
+use forge_api::requests::ReasonRequest;
 use forge_api::sweep::{self, Sweep, SweepRow};
+use forge_api::{Code, Problem};
+use forge_event::Scope;
+use futures::future::try_join_all;
 use maud::{Markup, html};
+use serde::de::IgnoredAny;
+use serde_json::json;
 use std::cmp::Ordering;
+
+/// Maximum number of concurrent requests about the jobs of a sweep.
+const REQUESTS_MAX: usize = 16;
 
 /// Renders a link to the job's sweep, if it has one. Sweeps have no history.
 pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
@@ -29,7 +40,6 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
     let (count, active) = (sweep.rows.len() as u64, sweep.active_count());
     let in_state = |state: JobState| sweep.by_state.get(&state).copied().unwrap_or(0);
-    let unsuccessful = in_state(JobState::Failed) + in_state(JobState::Cancelled);
     let stats = Properties::new()
         .add("Finished", format!("{} of {}", grouped(count - active), grouped(sweep.size)))
         .add("Succeeded", grouped(in_state(JobState::Succeeded)))
@@ -42,7 +52,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     };
     let (title, columns) = (format!("Sweep {id}"), columns(&sweep));
     let main = html! {
-        (page_header(&title, Some(details), html! {}))
+        (page_header(&title, Some(details), actions(&session, &sweep, &view)))
         div #progress class="progress" {
             (stats.stats())
             @if active > 0 { (percent_bar((count - active) * 100 / sweep.size.max(1))) }
@@ -53,17 +63,70 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
                 ". The others have not been submitted yet, or were deleted."
             }
         }
-        @if unsuccessful > 0 {
-            p #unsuccessful class="muted intro" {
-                (counted(unsuccessful, "job")) " did not succeed. Open one to retry it, or retry all of them with "
-                code { "forge job retry " (id) } "."
-            }
-        }
         (plot(&sweep, &columns, &view))
         (table(&sweep, &columns, &view))
     };
     let (command, is_live) = (format!("forge job result {id}"), active > 0 || count < sweep.size);
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+}
+
+fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
+    let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
+    let (active, due) = (sweep.active_count(), sweep.rows.iter().filter(|row| row.can_be_retried()).count() as u64);
+    html! {
+        @if session.may_change(Scope::JobsWrite) {
+            @if due > 0 {
+                form method="post" action=(url("retry")) {
+                    button class="primary" { "Retry " (counted(due, "unsuccessful job")) }
+                }
+            }
+            @if active > 0 {
+                (confirmation("Cancel", "danger", &url("cancel"), html! {
+                    p { "This cancels " (counted(active, "active job")) ". The results of finished jobs are kept." }
+                    label { "Reason (optional)" input name="reason"; }
+                    button class="danger" { "Cancel sweep" }
+                }))
+            }
+        }
+    }
+}
+
+/// Cancels the active jobs. If that fails halfway, sending the form again cancels the rest.
+pub async fn cancel(session: Session, Path(id): Path<String>, Query(view): Query<View>, form: Form) -> PageResult {
+    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
+    let request = ReasonRequest { reason: form.non_empty("reason") };
+    let active: Vec<&SweepRow> = sweep.rows.iter().filter(|row| !row.state.is_final()).collect();
+    for rows in active.chunks(REQUESTS_MAX) {
+        try_join_all(rows.iter().map(|row| cancel_job(&session, &row.job, &request))).await?;
+    }
+    back_to(&id, &view)
+}
+
+async fn cancel_job(session: &Session, id: &str, request: &ReasonRequest) -> Result<(), Problem> {
+    match session.api.post::<IgnoredAny>(format!("/v1/jobs/{id}/cancel"), request, None).await {
+        // The job has finished in the meantime.
+        Err(problem) if problem.code == Code::InvalidTransition => Ok(()),
+        done => done.map(drop),
+    }
+}
+
+/// Resubmits the unsuccessful jobs. If that fails halfway, sending the form again resubmits the rest.
+pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
+    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
+    let due: Vec<&SweepRow> = sweep.rows.iter().filter(|row| row.can_be_retried()).collect();
+    for rows in due.chunks(REQUESTS_MAX) {
+        try_join_all(rows.iter().map(|row| retry_job(&session, &row.job))).await?;
+    }
+    back_to(&id, &view)
+}
+
+/// The idempotency key makes a double click harmless.
+async fn retry_job(session: &Session, id: &str) -> Result<IgnoredAny, Problem> {
+    session.api.post(format!("/v1/jobs/{id}/retry"), &json!({}), Some(&format!("retry-{id}"))).await
+}
+
+fn back_to(id: &str, view: &View) -> PageResult {
+    Ok(Redirect::to(&with_query(&format!("/sweeps/{id}"), [("project", &*view.project)])).into_response())
 }
 
 /// Downloads the whole table.

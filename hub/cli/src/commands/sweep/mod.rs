@@ -126,8 +126,7 @@ async fn post(session: &Session, row: &SweepRow, action: &str, body: &impl Seria
 /// Retries the jobs that failed, were cancelled or have been recalled. Each retry takes over its job's row.
 pub async fn retry(session: &Session, id: &str, body: &impl Serialize, should_wait: bool) -> CommandResult {
     let sweep = get(&session.client, id).await?;
-    let is_due = |row: &&SweepRow| row.recalled || matches!(row.state, JobState::Failed | JobState::Cancelled);
-    let due: Vec<&SweepRow> = sweep.rows.iter().filter(is_due).collect();
+    let due: Vec<&SweepRow> = sweep.rows.iter().filter(|row| row.can_be_retried()).collect();
     if due.is_empty() {
         let detail = format!("sweep {id} has no failed, cancelled or recalled jobs");
         return Err(Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail));
