@@ -114,6 +114,9 @@ pub fn progress_line(job: &Job) -> String {
     if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
         return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
     }
+    if job.progress.planned == 0 {
+        return format!("not started, elapsed {elapsed}");
+    }
     format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
 }
 

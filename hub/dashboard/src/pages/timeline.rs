@@ -49,7 +49,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let time = |ms: u64| session.clock.seconds(&Timestamp(ms).to_string());
     Some(html! {
         section #timeline {
-            div class="row between" { h2 { "Timeline" } a href={ "/jobs/" (job.id) "/shards" } { "All shards" } }
+            div class="row between" { h2 { "Timeline" } a href={ "/jobs/" (job.id) "/shards" } { "All " (unit_of(job)) "s" } }
             (stats.stats())
             p class="muted legend" {
                 span class="key f" { "Work" } " "
