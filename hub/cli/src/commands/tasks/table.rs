@@ -15,6 +15,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
+use unicode_width::UnicodeWidthStr;
 
 /// On a terminal, `-o table` shows only this many rows, and this many characters of each cell.
 const TERMINAL_ROWS_MAX: usize = 40;
@@ -167,7 +168,7 @@ struct Table {
     columns: Vec<Column>,
     /// `None` once they have been written.
     headings: Option<Vec<String>>,
-    /// In characters. A later page can only widen a column.
+    /// In terminal cells, of which a CJK character takes two. A later page can only widen a column.
     widths: Vec<usize>,
     cell_chars_max: usize,
 }
@@ -188,10 +189,10 @@ impl Table {
         for (at, cell) in rows.iter_mut().flat_map(|row| row.iter_mut().enumerate()) {
             *cell = escaped_line(cell);
             output::abbreviate(cell, self.cell_chars_max);
-            self.widths[at] = self.widths[at].max(cell.chars().count().min(WIDTH_MAX));
+            self.widths[at] = self.widths[at].max(cell.width().min(WIDTH_MAX));
         }
-        let line =
-            |row: &Vec<String>| join(row.iter().zip(&self.widths), "", |(cell, width)| format!(" {cell:width$} "));
+        let padded = |cell: &str, width: usize| format!(" {cell}{} ", " ".repeat(width.saturating_sub(cell.width())));
+        let line = |row: &Vec<String>| join(row.iter().zip(&self.widths), "", |(cell, width)| padded(cell, *width));
         join(&rows, "", |row| format!("{}\n", line(row).trim_end()))
     }
 }
@@ -214,6 +215,15 @@ mod tests {
         };
         let mut table = Table::new(format, columns(format, &summary, false), false);
         table.lines(std::slice::from_ref(&task)) + &table.lines(&[task])
+    }
+
+    #[test]
+    fn wide_characters_take_two_cells() {
+        let cell: Cell = |task| Some(if task.task == 0 { "東京" } else { "Rio" }.into());
+        let columns = ["A", "B"].map(|name| (name.to_owned(), Column::BuiltIn(cell)));
+        let tasks = [0, 1].map(|task| Task { task, ..Task::default() });
+        let text = Table::new(Format::Table, columns.into(), false).lines(&tasks);
+        assert_eq!(text, " A     B\n 東京  東京\n Rio   Rio\n");
     }
 
     #[test]
