@@ -90,6 +90,7 @@ pub enum Verb {
   forge job logs last --follow    all tasks as they run, with the task before each line
   forge job logs last --failed    only the tasks that have failed
   forge job logs last --task 17   the stdout and stderr of one task, unchanged
+  forge job logs last --raw       those of all tasks, unchanged and in task order, like `parallel -k`
   forge job logs j1842.17.2       why an agent could not complete one attempt")]
     Logs {
         /// Job, shard or attempt ID
@@ -103,6 +104,9 @@ pub enum Verb {
         /// Show only the tasks that have failed
         #[arg(long)]
         failed: bool,
+        /// Print the tasks in order without prefixes, with their stdout on stdout and their stderr on stderr
+        #[arg(long, conflicts_with = "follow")]
+        raw: bool,
     },
     /// Export a job as an OpenTelemetry trace
     #[command(after_help = "Examples:
@@ -246,8 +250,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Result { id, save, failed } => result(session, &id, save, failed).await,
         Verb::Plot { id, file } => plot::run(session, &id, &file).await,
         Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
-        Verb::Logs { id, task, follow, failed } => {
-            logs::run(session, &id, Selection { task, follow, failed_only: failed }).await
+        Verb::Logs { id, task, follow, failed, raw } => {
+            logs::run(session, &id, Selection { task, follow, failed_only: failed, raw }).await
         }
         Verb::Trace { id, to } => match (id, to) {
             (Some(id), to) => trace::run(session, &id, to.as_deref()).await,

@@ -43,8 +43,9 @@ pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandRe
         let task = shard.map(|shard| shard.shard).or(selection.task);
         return logs::run(session, &job, Selection { task, ..selection }).await;
     }
-    if selection.task.is_some() || selection.follow {
-        let detail = format!("`--task` and `--follow` need a command job, but {} is a `{}` job", job.id, job.kind);
+    if selection.task.is_some() || selection.follow || selection.raw {
+        let detail =
+            format!("`--task`, `--follow` and `--raw` need a command job, but {} is a `{}` job", job.id, job.kind);
         return Err(Failure::usage(detail).with_fix(format!("follow it with `forge job events {} --follow`", job.id)));
     }
     let logs = attempt_logs(session, &id).await?;

@@ -33,16 +33,18 @@ pub struct Selection {
     pub task: Option<u32>,
     pub follow: bool,
     pub failed_only: bool,
+    /// Whether all tasks are printed the way a single one is.
+    pub raw: bool,
 }
 
 pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandResult {
     let format = session.global.output;
     // Like events, lines that never end cannot be one document.
     let list_format = if selection.follow { output::Format::Ndjson } else { format };
-    let style = match (format.is_json(), selection.task) {
+    let style = match (format.is_json(), selection.raw || selection.task.is_some()) {
         (true, _) => Style::Json(JsonList::new(list_format)),
-        (false, Some(_)) => Style::Plain,
-        (false, None) => Style::Prefixed,
+        (false, true) => Style::Plain,
+        (false, false) => Style::Prefixed,
     };
     let mut printer = Printer { session, job: &job.id, style, is_empty: true };
     let state = selection.failed_only.then_some(TaskState::Failed);
@@ -50,6 +52,11 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         Some(task) => printer.one(task, selection.follow).await?,
         None if selection.follow => printer.follow(state).await?,
         None => {
+            // Without prefixes, nothing else shows that tasks are missing.
+            let is_complete = job.state.is_final() && job.tasks.is_none_or(|tasks| tasks.cancelled == 0);
+            if selection.raw && !is_complete {
+                output::warn(&format!("not all tasks of {} have finished, so the output is incomplete", job.id));
+            }
             let mut pages = Pages::new(&job.id, state);
             while let Some(tasks) = pages.next::<Task>(&session.client).await? {
                 printer.whole(&tasks, &mut BTreeMap::new()).await?;
@@ -256,7 +263,7 @@ impl Printer<'_> {
     fn notice(&mut self, log: &TaskLog, text: &str) {
         self.is_empty = false;
         match &mut self.style {
-            Style::Plain => output::warn(text),
+            Style::Plain => output::warn(&format!("task {}: {}", log.task, escaped_line(text))),
             Style::Prefixed => output::out(&format!("[{} forge] {}\n", log.label, escaped_line(text))),
             Style::Json(list) => list.extend([json!({"task": log.task, "stream": "forge", "line": text}).to_string()]),
         }
