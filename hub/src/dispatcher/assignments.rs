@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// Maximum number of jobs cached per session. An agent rarely works on more at once.
 const JOBS_MAX: usize = 8;
+/// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
+const SESSION_CHECK_BYTES_MAX: usize = 2048;
 
 /// The parts of a job needed to build assignments.
 #[derive(Clone)]
@@ -72,9 +74,11 @@ impl JobCache {
         job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
     }
 
-    /// Runs the same checks on a task's result at once. Returns `None` if they have to read a blob or wait for the log.
+    /// Runs the same checks on a task's result at once. Returns `None` if the result is large, or if they have to read a
+    /// blob or wait for the log.
     pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
-        let (job, plan, shard) = self.job(hub, lease).filter(|(job, ..)| job.has_tasks)?;
+        let (job, plan, shard) =
+            self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
         let sizes = job.holds_blobs_of(hub, lease.job, &plan, result).then_some(Sizes(hub, job.submitted.project))?;
         let bits = job.adapter.check_blobs(&job.submitted.spec, &plan, shard, result, &sizes).ok()?;
         Some(Checks { bits })

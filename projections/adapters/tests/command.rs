@@ -157,7 +157,7 @@ fn hostile_results_are_rejected() {
         (files(&["out/\u{1b}[2J"]), (CHECK_PATH, 0)),
         (files(&["out/x", "out/x"]), (CHECK_PATH, 0)),
         (files(&["out/x/y", "out/x"]), (CHECK_PATH, 0)),
-        (files(&[".bashrc"]), (CHECK_UNDECLARED, 0)),
+        (files(&[".bashrc"]), (0, CHECK_UNDECLARED)),
         (files(&["b.json"]), (0, CHECK_UNDECLARED)),
         (files(&many), (CHECK_DECODE, 0)),
         (files(&long.iter().map(String::as_str).collect::<Vec<_>>()), (CHECK_SIZE, 0)),
@@ -174,6 +174,23 @@ fn hostile_results_are_rejected() {
     for length in 0..bytes.len() {
         assert_eq!(Command.check_result(&job.spec, &job.plan.body, 0, &bytes[..length]), CHECK_DECODE);
     }
+}
+
+#[test]
+fn globs_of_a_task_have_a_total_length() {
+    let outputs = (0..5).map(|at| format!("{at:0200}/*.png")).collect();
+    let spec = Spec { argv: vec!["true".into()], outputs, ..Spec::default() };
+    assert_eq!(command::validate(&spec, &[], &[]).expect_err("long globs")[0].code, "globs-too-long");
+
+    // Only the second task's value makes them too long.
+    let long = vec!["x".repeat(200); 3].join("/");
+    let each = json!([{"name": "f", "values": ["a", long]}]);
+    let spec = json!({"argv": ["true"], "each": each, "outputs": ["{f}/*.png", "{f}/*.csv"]});
+    let job = Job::plan(spec, MemoryBlobs::default());
+    assert_eq!(job.run(0).0.invocation(1, &job.blobs).map_err(|fault| fault.code), Err("globs-too-long"));
+    let result =
+        TaskResult { outputs: vec![output(&format!("{long}/a.png"), Slice::default())], ..TaskResult::default() };
+    assert_eq!(job.check(1, &result), (0, CHECK_UNDECLARED));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
 use super::manifest::{self, InputFile};
-use super::pattern::OutputTemplate;
+use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
 use super::tasks::{Extent, Layout, Parameter, number, task_seed};
@@ -93,6 +93,11 @@ pub(super) fn check(
     }
     (0..spec.file_parameters.len()).for_each(|at| grid.check_file_parameter(at, files, &mut faults));
     let is_distinct = (0..spec.outputs.len()).map(|at| grid.check_output(at, &mut faults) == Some(true)).collect();
+    let first = grid.first_task();
+    let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
+    if let Err(detail) = check_globs(&Vec::from_iter(spec.outputs.iter().filter_map(pattern))) {
+        faults.add("/spec/outputs", "globs-too-long", detail, "use fewer or shorter globs, or name their folder");
+    }
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
     let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
@@ -174,6 +179,11 @@ impl<'a> Grid<'a> {
         }
     }
 
+    fn first_task(&self) -> Values {
+        let parameters = self.dimensions.iter().flat_map(|dimension| dimension.row(0)).collect();
+        Values { task: 0, seed: task_seed(self.spec.seed, 0), parameters }
+    }
+
     /// Checks that an output pattern is a safe path, varying one axis at a time from the first task. Returns whether it
     /// differs between all rows of every axis.
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
@@ -192,8 +202,7 @@ impl<'a> Grid<'a> {
                 None
             }
         };
-        let parameters = self.dimensions.iter().flat_map(|dimension| dimension.row(0)).collect();
-        let first = Values { task: 0, seed: task_seed(self.spec.seed, 0), parameters };
+        let first = self.first_task();
         hash(&first, &String::new, faults)?;
         let mut is_distinct = true;
         for dimension in &self.dimensions {

@@ -118,7 +118,7 @@ impl Adapter for Command {
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        matches!(code, "program-not-found" | "arguments-too-long" | "unsafe-path")
+        matches!(code, "program-not-found" | "arguments-too-long" | "globs-too-long" | "unsafe-path")
     }
 
     fn accepts_files(&self) -> bool {
@@ -162,8 +162,8 @@ impl Adapter for Command {
         UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
     }
 
-    fn check_result(&self, spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
-        verify::check_result(spec, plan, result)
+    fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
+        verify::check_result(plan, result)
     }
 
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {

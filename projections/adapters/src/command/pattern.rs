@@ -3,9 +3,13 @@
 use super::path::{PATH_BYTES_MAX, check_path};
 use super::template::{Part, Template, Unknown, Values};
 use alloc::string::String;
-use alloc::vec;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::fmt;
+
+/// Maximum total length of the globs among a task's patterns. Matching takes a step for each of these bytes and each
+/// byte of the paths in a result.
+pub(super) const GLOBS_BYTES_MAX: usize = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Token {
@@ -102,6 +106,15 @@ impl fmt::Display for Pattern {
     }
 }
 
+/// Returns why these patterns of one task exceed [`GLOBS_BYTES_MAX`], if they do.
+pub(super) fn check_globs(patterns: &[Pattern]) -> Result<(), String> {
+    let bytes: usize = patterns.iter().filter(|pattern| pattern.is_glob()).map(|glob| glob.text.len()).sum();
+    if bytes <= GLOBS_BYTES_MAX {
+        return Ok(());
+    }
+    Err(format!("the globs in `outputs` total {bytes} bytes, which exceeds the limit of {GLOBS_BYTES_MAX}"))
+}
+
 /// Parses the class at the start of `text`, and returns it with its length in bytes.
 fn class(text: &str) -> Option<(Token, usize)> {
     let (inner, _) = text[1..].split_once(']')?;
@@ -183,23 +196,6 @@ impl OutputTemplate {
             Err(why) => Err((pattern.text, why)),
         }
     }
-
-    /// Returns a pattern that matches the outputs of every task, for when the parameters are not at hand.
-    pub fn of_any_task(&self) -> Pattern {
-        let mut pattern = Pattern::default();
-        for part in &self.0.0 {
-            match part {
-                Part::Text(text) if text.starts_with('/') && pattern.tokens.last() == Some(&Token::Anything) => {
-                    pattern.tokens.pop();
-                    pattern.tokens.push(Token::Folders);
-                    pattern.push_glob(&text[1..]);
-                }
-                Part::Text(text) => pattern.push_glob(text),
-                Part::Placeholder(..) => pattern.tokens.push(Token::Anything),
-            }
-        }
-        pattern
-    }
 }
 
 #[cfg(test)]
@@ -237,7 +233,6 @@ mod tests {
         for (value, path) in [("a", "out/log"), ("x/y/a", "out/x/y/log")] {
             let pattern = template.pattern(&Values { task: 0, seed: 0, parameters: vec![value.into()] });
             assert_eq!(pattern, Ok(Pattern::new(path)));
-            assert!(template.of_any_task().matches(path), "{path}");
         }
     }
 
@@ -247,7 +242,6 @@ mod tests {
         let of = |value: &str| template.pattern(&Values { task: 0, seed: 0, parameters: vec![value.into()] });
         let pattern = of("[a]*.tif").expect("a safe path");
         assert!(pattern.matches("[a]*.json") && !pattern.matches("ab.json"), "{pattern}");
-        assert!(template.of_any_task().matches("[a]*.json") && !template.of_any_task().matches("json"));
         assert_eq!(of("../x.tif"), Err(("../x.*".into(), "contains `..`")));
     }
 }

@@ -113,7 +113,7 @@ impl Program {
     /// Returns what a task runs. It reads one row of each table, and nothing if the job has none.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `arguments-too-long` or `unsafe-path` for some combinations of parameters.
+    /// Any error from `blobs`, or `arguments-too-long`, `globs-too-long` or `unsafe-path` for some parameters.
     pub fn invocation(&self, task: u32, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
         let spec = self.spec();
         let values = self.tasks.placeholders(task, self.tasks.values(task, blobs)?);

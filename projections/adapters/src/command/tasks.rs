@@ -1,6 +1,6 @@
 //! The tasks of a planned job: their parameters, their output patterns, and where their outputs are saved.
 
-use super::pattern::{OutputTemplate, Pattern};
+use super::pattern::{OutputTemplate, Pattern, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::SEPARATOR;
 use super::task_result::{Output, Slice};
@@ -80,7 +80,7 @@ pub struct Tasks {
     spec: Spec,
     layout: Layout,
     blob: Digest,
-    pub(super) outputs: Vec<OutputTemplate>,
+    outputs: Vec<OutputTemplate>,
 }
 
 impl Tasks {
@@ -156,7 +156,10 @@ impl Tasks {
     pub(super) fn patterns(&self, values: &Values) -> Result<Vec<Pattern>, Fault> {
         let fault =
             |(text, why): (String, &str)| Fault::new("unsafe-path", format!("output {:?} {why}", excerpt(&text)));
-        self.outputs.iter().map(|output| output.pattern(values).map_err(fault)).collect()
+        let patterns = self.outputs.iter().map(|output| output.pattern(values).map_err(fault));
+        let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
+        check_globs(&patterns).map_err(|detail| Fault::new("globs-too-long", detail))?;
+        Ok(patterns)
     }
 
     /// Returns where each of a task's `outputs` goes among those of the whole job, given the task's [`Tasks::values`].

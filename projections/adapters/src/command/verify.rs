@@ -2,10 +2,9 @@
 //! is safe to store, to show and to save.
 
 use super::path::{PATH_BYTES_MAX, check_path, collision};
-use super::pattern::{OutputTemplate, Pattern};
+use super::pattern::Pattern;
 use super::task_result::{Log, Outcome, Output, Slice, TaskResult, outputs_fit, parse_fields};
 use super::tasks::{PlanHead, Tasks};
-use alloc::vec::Vec;
 use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
@@ -29,8 +28,8 @@ fn are_declared(outputs: &[Output], patterns: &[Pattern]) -> bool {
     outputs.iter().all(|output| patterns.iter().any(|pattern| pattern.matches(&output.path)))
 }
 
-/// Runs the checks that need no blobs. The parameters may be in one, so placeholders match anything here.
-pub(super) fn check_result(spec: &[u8], plan: &[u8], result: &[u8]) -> u32 {
+/// Runs the checks that need no blobs. The task's patterns depend on its parameters, which may be in one.
+pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(mut result) = TaskResult::decode(result) else { return CHECK_DECODE };
     let log_limit = PlanHead::of(plan).log_limit;
     let log_fits =
@@ -45,13 +44,7 @@ pub(super) fn check_result(spec: &[u8], plan: &[u8], result: &[u8]) -> u32 {
     }
     result.outputs.sort_by(|a, b| a.path.cmp(&b.path));
     let are_safe = result.outputs.iter().all(|output| check_path(&output.path).is_ok());
-    if !are_safe || collision(&result.outputs, |output| output.path.as_str()).is_some() {
-        return CHECK_PATH;
-    }
-    let tasks = Tasks::of(spec, plan);
-    let patterns: Vec<Pattern> =
-        tasks.iter().flat_map(|tasks| &tasks.outputs).map(OutputTemplate::of_any_task).collect();
-    unless(are_declared(&result.outputs, &patterns), CHECK_UNDECLARED)
+    unless(are_safe && collision(&result.outputs, |output| output.path.as_str()).is_none(), CHECK_PATH)
 }
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
