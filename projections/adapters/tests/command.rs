@@ -131,13 +131,13 @@ fn output_keeps_its_path_only_if_no_other_task_has_its_pattern() {
 #[test]
 fn hostile_results_are_rejected() {
     let blobs = MemoryBlobs::default();
-    let pack = Slice { digest: blobs.keep(&[0; 100]), offset: 90, bytes: 10 };
+    let pack = Slice { digest: blobs.keep(&[0; 1000]), offset: 990, bytes: 10 };
     let each = json!([{"table": blobs.keep(b"f\na\nb\n")}]);
     let job =
         Job::plan(json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit": 10}), blobs);
     let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7 });
     let files = |paths: &[&str]| TaskResult {
-        outputs: paths.iter().map(|path| output(path, pack)).collect(),
+        outputs: (0..).zip(paths).map(|(offset, path)| output(path, Slice { offset, bytes: 1, ..pack })).collect(),
         ..TaskResult::default()
     };
     let honest =
@@ -149,7 +149,7 @@ fn hostile_results_are_rejected() {
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(job.check(0, &files(&many[..500])), (0, 0));
     let long: Vec<String> = (0..200).map(|at| format!("out/{at:0200}")).collect();
-    let stderr = |kept, omitted_at| TaskResult { stderr: log(kept, omitted_at), ..honest.clone() };
+    let stderr = |kept, omitted_at| TaskResult { stdout: None, stderr: log(kept, omitted_at), ..honest.clone() };
     let fields = |text: String| TaskResult { fields: Some(text), ..honest.clone() };
     for (result, bits) in [
         (files(&["/a.json"]), (CHECK_PATH, 0)),
@@ -161,9 +161,11 @@ fn hostile_results_are_rejected() {
         (files(&["b.json"]), (0, CHECK_UNDECLARED)),
         (files(&many), (CHECK_DECODE, 0)),
         (files(&long.iter().map(String::as_str).collect::<Vec<_>>()), (CHECK_SIZE, 0)),
-        (stderr(Slice { offset: 91, ..pack }, 0), (0, CHECK_SLICE)),
+        (stderr(Slice { offset: 991, ..pack }, 0), (0, CHECK_SLICE)),
+        (stderr(Slice { offset: 1, ..pack }, 0), (CHECK_SLICE, 0)),
+        (TaskResult { outputs: vec![output("out/a", pack), output("out/b", pack)], ..files(&[]) }, (CHECK_SLICE, 0)),
         (stderr(Slice { offset: u64::MAX, ..pack }, 0), (CHECK_SLICE, 0)),
-        (stderr(Slice { offset: 0, bytes: 11, ..pack }, 0), (CHECK_SIZE, 0)),
+        (stderr(Slice { offset: 2, bytes: 11, ..pack }, 0), (CHECK_SIZE, 0)),
         (stderr(pack, 11), (CHECK_SIZE, 0)),
         (fields("[1]".into()), (CHECK_FIELDS, 0)),
         (fields(json!({"a": "x".repeat(4096)}).to_string()), (CHECK_FIELDS, 0)),

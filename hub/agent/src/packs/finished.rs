@@ -8,6 +8,7 @@ use forge_event::limits::GRACE_MS_MAX;
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -80,10 +81,12 @@ impl Finished {
     /// If a file cannot be read or uploaded.
     pub fn upload_alone(mut self) -> Result<Vec<u8>, Fault> {
         let give_up_at = give_up_time(self.started);
+        let mut uploaded = BTreeSet::new();
         if self.lay_out() > 0 {
             let (digest, pack) = self.blobs.spool(self.packed_parts())?;
             persist(&self.blobs, &digest, &pack, give_up_at)?;
             place(&mut self.result, digest, 0);
+            uploaded.insert(digest);
         }
         for (output, OutputFile { path, contents, .. }) in self.result.outputs.iter_mut().zip(self.outputs) {
             if !is_large(&contents) {
@@ -94,12 +97,18 @@ impl Finished {
                 self.blobs.check_cancelled()?;
                 hasher.update(&part?);
             }
-            output.contents.digest = Digest(hasher.finalize().into());
-            let upload = match contents {
-                Contents::Bytes(bytes) => Upload::Memory(bytes.into()),
-                Contents::File { file, bytes } => Upload::File { file: Arc::new(file), bytes },
+            let digest = Digest(hasher.finalize().into());
+            let (digest, upload) = match contents {
+                // The slices of a result must not overlap, so a trailer gives a duplicate a blob of its own.
+                _ if !uploaded.insert(digest) => {
+                    let trailer = rand::random::<u128>().to_le_bytes().to_vec();
+                    self.blobs.spool(parts(&path, &contents).chain([Ok(trailer)]))?
+                }
+                Contents::Bytes(bytes) => (digest, Upload::Memory(bytes.into())),
+                Contents::File { file, bytes } => (digest, Upload::File { file: Arc::new(file), bytes }),
             };
-            persist(&self.blobs, &output.contents.digest, &upload, give_up_at)?;
+            persist(&self.blobs, &digest, &upload, give_up_at)?;
+            output.contents.digest = digest;
         }
         Ok(self.result.encode())
     }

@@ -71,6 +71,19 @@ fn large_file_is_a_blob_of_its_own() {
 }
 
 #[test]
+fn identical_large_files_do_not_share_a_blob() {
+    let (rig, large) = (Rig::empty(), vec![7; 1 << 20]);
+    // The halves make a pack that is identical too.
+    let (first, second) = large.split_at(large.len() / 2);
+    let files: [&[u8]; 4] = [first, second, &large, &large];
+    let result = finished(rig.shard(), 0, b"", &files).expect("it has files").upload_alone().expect("stored");
+    assert!(contents(&rig, &result) == files);
+    let outputs = TaskResult::decode(&result).expect("a result").outputs;
+    let digests = std::collections::BTreeSet::from_iter(outputs.iter().map(|output| output.contents.digest));
+    assert_eq!(digests.len(), 3);
+}
+
+#[test]
 fn pack_moves_to_another_lease_if_its_own_ends_during_the_upload() {
     let (rig, (stalled, connections)) = (Rig::empty(), Rig::stalled());
     let cancelled = Arc::new(AtomicBool::new(false));

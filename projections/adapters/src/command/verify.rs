@@ -5,6 +5,7 @@ use super::path::{PATH_BYTES_MAX, check_path, collision};
 use super::pattern::Pattern;
 use super::task_result::{Log, Outcome, Output, Slice, TaskResult, outputs_fit, parse_fields};
 use super::tasks::{PlanHead, Tasks};
+use alloc::vec::Vec;
 use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
@@ -17,11 +18,18 @@ pub const CHECK_FIELDS: u32 = 1 << 2;
 pub const CHECK_PATH: u32 = 1 << 3;
 /// An output matches none of the task's patterns.
 pub const CHECK_UNDECLARED: u32 = 1 << 4;
-/// A slice is not inside its blob.
+/// A slice is not inside its blob, or overlaps another.
 pub const CHECK_SLICE: u32 = 1 << 5;
 
 fn unless(holds: bool, bit: u32) -> u32 {
     if holds { 0 } else { bit }
+}
+
+/// Overlapping slices would make a client download far more than was uploaded and counted against the quota.
+fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
+    let mut slices = Vec::from_iter(slices);
+    slices.sort_unstable_by_key(|slice| (slice.digest, slice.offset));
+    slices.windows(2).all(|pair| pair[0].digest != pair[1].digest || pair[0].bytes <= pair[1].offset - pair[0].offset)
 }
 
 fn are_declared(outputs: &[Output], patterns: &[Pattern]) -> bool {
@@ -38,7 +46,8 @@ pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let paths_fit = outputs_fit(result.outputs.iter().map(|output| output.path.as_str()));
     let bits = unless(name_fits && paths_fit && result.stdout.iter().chain(&result.stderr).all(log_fits), CHECK_SIZE)
         | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
-        | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE);
+        | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
+        | unless(are_disjoint(result.slices()), CHECK_SLICE);
     if bits != 0 || result.outputs.is_empty() {
         return bits;
     }
