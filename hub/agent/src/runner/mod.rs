@@ -15,6 +15,7 @@
 //! [`Isolation`] level guarantees.
 
 mod confined;
+mod input_space;
 mod launch;
 mod message;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
@@ -29,6 +30,7 @@ pub(crate) mod tree;
 mod usage;
 mod workspace;
 
+pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, Report, USER};
 pub(crate) use process::{Observer, killed};

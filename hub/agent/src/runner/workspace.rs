@@ -2,6 +2,7 @@
 //!
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
+use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
 use super::message::{CommandProfile, HOME, MOUNTED_BASE, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
@@ -57,6 +58,10 @@ pub struct Workspace {
     /// Absolute.
     path: PathBuf,
     _scratch: Scratch,
+    space: InputSpace,
+    /// Of the shared inputs and of the current task's.
+    shared_claims: Vec<Claim>,
+    own_claims: Vec<Claim>,
 }
 
 impl Workspace {
@@ -67,6 +72,7 @@ impl Workspace {
     pub fn new(
         sandbox: &Sandbox,
         folder: &Path,
+        space: &InputSpace,
         limits: Limits,
         access: Access,
         inputs: SharedInputs<'_>,
@@ -101,6 +107,9 @@ impl Workspace {
             base,
             path,
             _scratch: scratch,
+            space: space.clone(),
+            shared_claims: Vec::new(),
+            own_claims: Vec::new(),
         };
         for file in inputs.files {
             workspace.stage(file, Some(inputs.writable_folders), host)?;
@@ -118,7 +127,7 @@ impl Workspace {
 
     /// Creates an input. `writable_folders` is given for one that all tasks share.
     fn stage(
-        &self,
+        &mut self,
         input: &InputFile,
         writable_folders: Option<&BTreeSet<String>>,
         host: &mut dyn Host,
@@ -133,6 +142,8 @@ impl Workspace {
         let is_whole = *bytes > 0 && *offset == 0 && host.blobs().bytes(digest)? == *bytes;
         let cache = ShardBlobs::of(host).filter(|_| is_whole && !executable && (is_root() || is_protected));
         if !cache.map_or(Ok(false), |blobs| blobs.link(digest, std::slice::from_ref(&range), &incoming))? {
+            let claims = if writable_folders.is_some() { &mut self.shared_claims } else { &mut self.own_claims };
+            claims.push(self.space.claim(input)?);
             let mut file = File::create_new(&incoming).map_err(unwritable)?;
             for part in split(range) {
                 let mut buffer = vec![0; (part.end - part.start) as usize];
@@ -223,7 +234,7 @@ impl Workspace {
 
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
     pub fn reset(mut self) -> Option<Workspace> {
-        (self.own_inputs, self.own_input_bytes) = Default::default();
+        (self.own_inputs, self.own_input_bytes, self.own_claims) = Default::default();
         let restore = |(name, snapshot): &(&str, Snapshot)| snapshot.restore(self.base.as_fd(), name.as_ref()).is_ok();
         self.snapshots.iter().all(restore).then_some(self)
     }

@@ -92,6 +92,25 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
 }
 
 #[test]
+fn inputs_must_fit_into_the_agents_scratch_space() {
+    let (small, large) = ("x".repeat(500 << 10), "x".repeat(800 << 10));
+    let spec = json!({"argv": ["sh", "-c", "echo started; [ {task} != 2 ] || sleep 1000"], "file_parameters": ["f"],
+        "each": [{"name": "f", "values": ["large.own", "small.own", "small.own"]}]});
+    let inputs = [("small.own", &*small), ("large.own", &*large)];
+    let job = Job::configured(&SANDBOXES[0], spec, &inputs, |config| config.disk_bytes = 1 << 20);
+    let code = |task| failure(job.try_run(task, &|_| false)).0;
+    assert_eq!(code(0), "inputs-too-large");
+    let beside = job.try_run(2, &|printed| {
+        if !printed.is_empty() {
+            assert_eq!(code(1), "agent-disk-full");
+        }
+        !printed.is_empty()
+    });
+    assert_eq!(beside.err(), Some(Stop::Cancelled));
+    assert_eq!([1, 1].map(|task| job.run(task).stdout), ["started\n"; 2], "a task that has ended frees its space");
+}
+
+#[test]
 fn a_task_that_exceeds_its_time_limit_is_stopped() {
     let job = Job::new(&SANDBOXES[0], json!({"argv": ["sleep", "1000"], "time_limit": "1s"}), &[]);
     assert_eq!(job.run(0).result.outcome, Outcome::Timeout);

@@ -10,7 +10,9 @@ mod outputs;
 use crate::attempt::{Attempt, Log, Logs, Stream};
 use crate::config::AgentConfig;
 use crate::executor::Executor;
-use crate::runner::{self, Access, End, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
+use crate::runner::{
+    self, Access, End, InputSpace, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace,
+};
 use crate::{disk, machine};
 use environment::Environment;
 use forge_adapters::command::{
@@ -37,6 +39,7 @@ pub struct Commands {
     cores: u32,
     /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
     scratch_bytes: u64,
+    input_space: InputSpace,
     gpus: Gpus,
     /// The programs that running tasks and idle workspaces hold.
     programs: Mutex<Vec<(Slice, Weak<Program>)>>,
@@ -73,13 +76,15 @@ impl Commands {
     /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
     pub fn new(config: &AgentConfig, sandbox: Sandbox) -> Commands {
         runner::hide(&config.data);
+        let scratch_bytes = config.disk_bytes - config.cache_bytes();
         Commands {
             sandbox,
             scratch: config.data.join(runner::FOLDER),
             environment: Environment::new(config.launcher.clone()),
             allows_network: config.commands.network,
             cores: config.slots.max(1),
-            scratch_bytes: config.disk_bytes - config.cache_bytes(),
+            scratch_bytes,
+            input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
             gpus: Gpus::detect(config.gpu.as_deref()),
             programs: Mutex::default(),
             idle: Idle::new(config.slots.max(1) as usize),
@@ -110,7 +115,7 @@ impl Commands {
         readable.extend(gpus::READABLE.iter().filter(|_| !key.devices.is_empty()).map(PathBuf::from));
         let access = Access { readable, devices: key.devices.clone(), has_network: program.spec().network };
         let inputs = SharedInputs { files: program.shared_inputs(), writable_folders: &key.writable_folders };
-        Workspace::new(&self.sandbox, &self.scratch, key.limits, access, inputs, host)
+        Workspace::new(&self.sandbox, &self.scratch, &self.input_space, key.limits, access, inputs, host)
     }
 
     /// Turns a report into a result, and attaches the outputs.
@@ -173,6 +178,7 @@ impl Executor for Commands {
         if invocation.network && !self.allows_network {
             return Err(Stop::failed("network-not-allowed", "this agent was started without `--allow-network`"));
         }
+        self.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
         let gpus = self.gpus.assign(reserved.gpus)?;
         let mut limits = Limits::new(reserved, Duration::from_millis(invocation.time_limit.0));
         limits.scratch_bytes = limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0));

@@ -1,0 +1,68 @@
+//! Limits the disk space that the inputs of commands take in an agent's workspaces.
+
+use super::usage::ENTRY_BYTES;
+use crate::disk;
+use forge_adapters::command::InputFile;
+use forge_kernels::host::Stop;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// One limit for the inputs of any task, and for the copies of inputs in all workspaces together.
+///
+/// Links into the cache are left out of that total, because any number of them take the space of one file.
+#[derive(Clone, Debug)]
+pub struct InputSpace {
+    bytes_max: u64,
+    copied_bytes: Arc<AtomicU64>,
+}
+
+/// The space of one copy, which is released on drop.
+#[derive(Debug)]
+pub(super) struct Claim {
+    bytes: u64,
+    copied_bytes: Arc<AtomicU64>,
+}
+
+impl InputSpace {
+    pub fn new(bytes_max: u64) -> InputSpace {
+        InputSpace { bytes_max, copied_bytes: Arc::default() }
+    }
+
+    /// Checks that these inputs of a task fit if no other task is running.
+    ///
+    /// # Errors
+    /// `inputs-too-large`.
+    pub fn check<'f>(&self, inputs: impl Iterator<Item = &'f InputFile>) -> Result<(), Stop> {
+        let (bytes, bytes_max) = (inputs.map(disk_bytes).fold(0, u64::saturating_add), self.bytes_max);
+        if bytes <= bytes_max {
+            return Ok(());
+        }
+        let detail = format!(
+            "the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space; \
+             use smaller inputs, or request that much with `--disk`"
+        );
+        Err(Stop::failed("inputs-too-large", detail))
+    }
+
+    /// Reserves the space for a copy of an input.
+    ///
+    /// # Errors
+    /// `agent-disk-full`, after which the hub runs the task later or elsewhere.
+    pub(super) fn claim(&self, input: &InputFile) -> Result<Claim, Stop> {
+        let claim = Claim { bytes: disk_bytes(input), copied_bytes: self.copied_bytes.clone() };
+        if self.copied_bytes.fetch_add(claim.bytes, Ordering::Relaxed).saturating_add(claim.bytes) > self.bytes_max {
+            return Err(disk::full_fault("the inputs of other tasks take up its scratch space").into());
+        }
+        Ok(claim)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.copied_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+fn disk_bytes(input: &InputFile) -> u64 {
+    input.bytes.saturating_add(ENTRY_BYTES)
+}
