@@ -3,6 +3,7 @@
 use super::job::{Job, confining, script, with, with_namespaces};
 use super::runner::{SANDBOXES, failure};
 use forge_adapters::command::Outcome;
+use forge_agent::host::Stop;
 use forge_agent::runner;
 use serde_json::json;
 use std::fs::{self, Permissions};
@@ -10,7 +11,9 @@ use std::net::TcpListener;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
 fn open_to_all(path: &Path) {
     fs::set_permissions(path, Permissions::from_mode(0o777)).expect("let everyone in");
@@ -95,6 +98,43 @@ fn the_runner_is_out_of_reach() {
     for sandbox in confining() {
         let ended = Job::new(sandbox, script(&attempts(&attacks)), &[]).run(0);
         assert_eq!(ended.stdout, "true\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn a_task_can_queue_a_signal_for_itself_but_not_for_the_runner() {
+    if runner::Program::find("perl").is_none() {
+        return eprintln!("SKIPPED: needs perl");
+    }
+    // Signal 0 only checks the permission. The third field of `siginfo_t` is `SI_QUEUE`.
+    let queue = format!(
+        "$info = pack('i3 x116', 0, 0, -1); print(syscall({}, $_, 0, $info), syscall({}, $_, $_, 0, $info), ' ') \
+         for 0 + $$, getppid()",
+        libc::SYS_rt_sigqueueinfo,
+        libc::SYS_rt_tgsigqueueinfo,
+    );
+    for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_seccomp()) {
+        let ended = Job::new(sandbox, json!({"argv": ["perl", "-e", queue]}), &[]).run(0);
+        assert_eq!(ended.stdout, "00 -1-1 ", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn other_users_cannot_read_the_inputs_of_a_root_agents_task() {
+    const STRANGER: u32 = 12345;
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("SKIPPED: needs root");
+    }
+    // At these levels, the task's folder is in the system's temporary directory.
+    for sandbox in SANDBOXES.iter().filter(|sandbox| !sandbox.isolation().has_namespaces()) {
+        let job = Job::new(sandbox, script("echo $PWD/secret; sleep 1000"), &[("secret", "text")]);
+        let ended = job.try_run(0, &|printed| {
+            let Some(path) = printed.strip_suffix('\n') else { return false };
+            let read = |user| Command::new("cat").arg(path).uid(user).gid(user).output().expect("run cat").stdout;
+            assert_eq!([read(0), read(STRANGER)], [b"text".to_vec(), Vec::new()], "{:?}", sandbox.isolation());
+            true
+        });
+        assert_eq!(ended.err(), Some(Stop::Cancelled));
     }
 }
 
