@@ -101,6 +101,7 @@ pub struct Task {
     pub fields: Map<String, Value>,
     pub duration_ms: Option<u64>,
     pub cpu_ms: Option<u64>,
+    /// Null also if the task ended before the first sample, which is taken after 20 ms.
     pub peak_memory_bytes: Option<u64>,
     pub memory_limit_bytes: Option<u64>,
     /// The agent of the current or last attempt.
@@ -130,7 +131,7 @@ impl Task {
             task.exit_code = if let Outcome::Exited(code) = result.outcome { Some(code) } else { None };
             task.fields = result.parsed_fields();
             (task.duration_ms, task.cpu_ms) = (Some(result.duration_ms), Some(result.cpu_ms));
-            task.peak_memory_bytes = Some(result.peak_memory_bytes);
+            task.peak_memory_bytes = result.sampled_memory_bytes();
             task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
             (task.stdout_bytes, task.stderr_bytes) = (written(result.stdout), written(result.stderr));
             task.outputs.extend(result.outputs.into_iter().zip(saved_paths).map(|(output, saved_path)| TaskOutput {

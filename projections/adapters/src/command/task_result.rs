@@ -86,6 +86,7 @@ pub struct TaskResult {
     pub duration_ms: u64,
     /// User and system time of all of the task's processes.
     pub cpu_ms: u64,
+    /// 0 if the task ended before the first sample.
     pub peak_memory_bytes: u64,
     /// 0 if there was no limit.
     pub memory_limit_bytes: u64,
@@ -117,6 +118,11 @@ impl TaskResult {
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
         logs.chain(self.outputs.iter().map(|output| &output.contents)).filter(|slice| slice.bytes > 0)
+    }
+
+    /// Returns the peak memory, or `None` if the task was too short for it to be measured.
+    pub fn sampled_memory_bytes(&self) -> Option<u64> {
+        Some(self.peak_memory_bytes).filter(|bytes| *bytes > 0)
     }
 
     /// Returns the parsed fields, which are empty if there are none.
@@ -191,6 +197,12 @@ mod tests {
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
         assert!(outputs_fit(result.outputs.iter().map(|output| output.path.as_str())));
         assert!(!outputs_fit(vec!["x"; OUTPUTS_MAX + 1]));
+    }
+
+    #[test]
+    fn task_without_a_sample_has_no_peak_memory() {
+        let peak = |peak_memory_bytes| TaskResult { peak_memory_bytes, ..TaskResult::default() }.sampled_memory_bytes();
+        assert_eq!([0, 7].map(peak), [None, Some(7)]);
     }
 
     #[test]

@@ -108,11 +108,11 @@ impl Column {
             Column::Common("attempt") => rows.attempt(entry).map(|(_, attempt)| Key::Number(attempt.into())),
             Column::Common(name) => entry.result().and_then(|result| {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
-                Some(Key::Number(match (*name, result.outcome) {
-                    ("exit_code", Outcome::Exited(code)) => code.into(),
+                Some(Key::Number(match (*name, &result.outcome) {
+                    ("exit_code", Outcome::Exited(code)) => (*code).into(),
                     ("duration_ms", _) => result.duration_ms,
                     ("cpu_ms", _) => result.cpu_ms,
-                    ("peak_memory_bytes", _) => result.peak_memory_bytes,
+                    ("peak_memory_bytes", _) => result.sampled_memory_bytes()?,
                     ("stdout_bytes", _) => written(result.stdout),
                     ("stderr_bytes", _) => written(result.stderr),
                     _ => return None,
