@@ -2,6 +2,7 @@
 
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
+use crate::scheduler::LeaseEnd;
 use crate::world::World;
 use alloc::format;
 use forge_event::limits::LISTED_INPUTS_MAX;
@@ -74,6 +75,20 @@ pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
     if e.is_complete {
         world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
         world.jobs.finish_listing(e.job);
+    }
+}
+
+/// Forgets the uploads of leases that are about to end. The blob quota does not limit these records, because any number of
+/// attempts can upload the same blob.
+pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
+    let LeaseEnd { agent, job, attempt, shards, .. } = end;
+    if !world.tenants.blobs().has_uploads(job) {
+        return;
+    }
+    for shard in shards.iter() {
+        if let Some(grant) = world.scheduler.leases().find(agent, LeaseId { job, shard, attempt }) {
+            world.tenants.blobs_mut().forget_uploads(job, (grant.assigned, shard));
+        }
     }
 }
 

@@ -65,7 +65,7 @@ pub struct Blobs {
     unused: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
     /// Open jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
-    /// The sizes of the blobs that each attempt of an open job has uploaded, whether or not they were new.
+    /// The sizes of the blobs that each running attempt has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), u64>,
     removed_count: u64,
 }
@@ -150,6 +150,18 @@ impl Blobs {
     /// Counts a blob against the upload limit of the attempt that uploaded it.
     pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) {
         self.uploads.insert((job, (attempt, e.digest)), e.bytes);
+    }
+
+    /// Returns whether a running attempt of a job has uploaded anything.
+    pub fn has_uploads(&self, job: JobId) -> bool {
+        self.uploads.of(job).next().is_some()
+    }
+
+    /// Drops the count of what an attempt has uploaded. Its job still holds the blobs.
+    pub(crate) fn forget_uploads(&mut self, job: JobId, attempt: Attempt) {
+        for (digest, _) in Vec::from_iter(self.uploads(job, attempt)) {
+            self.uploads.remove(&(job, (attempt, digest)));
+        }
     }
 
     /// Records a blob, which its job or else the upload then holds. `is_output` declares it an output of that job.

@@ -8,7 +8,7 @@ use crate::rules::jobs::retirement;
 use crate::rules::scheduling::apply::end_without_result;
 use crate::rules::tasks;
 use crate::rules::verification::{recall, sampling, spot_checks, trust};
-use crate::rules::{metering, payments};
+use crate::rules::{blobs, metering, payments};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
 use crate::world::{LostRace, World};
@@ -43,6 +43,8 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
     let outcome = if is_spot_check { Outcome::AcceptedSpotCheck } else { Outcome::Accepted };
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
+    let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
+    blobs::forget_uploads(world, end);
 
     // A dishonest agent can answer instantly, so only trusted agents with checked results update the timing profile.
     let job = &world.jobs[e.job];

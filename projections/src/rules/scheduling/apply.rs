@@ -5,7 +5,7 @@ use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
 use crate::rules::verification::trust;
-use crate::rules::{metering, results, tasks};
+use crate::rules::{blobs, metering, results, tasks};
 use crate::scheduler::LeaseEnd;
 use crate::world::{EndedLease, ReportedFailure, World};
 use forge_event::*;
@@ -39,6 +39,7 @@ pub fn end_without_result(
     reported: Option<ReportedFailure>,
 ) {
     let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
+    blobs::forget_uploads(world, end);
     let is_failure = reason != RequeueReason::HandedBack && withdrawal(world, end).is_none();
     // An agent is not to blame for leases that are revoked because their job has finished.
     let blames_agent = is_failure && (reason != RequeueReason::Revoked || world.jobs[job].ended.is_none());
@@ -93,6 +94,7 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
         world.batch.because(lost.cause);
     }
     let now = world.now();
+    blobs::forget_uploads(world, end);
     world.scheduler.end_lost_race(end, &world.jobs[end.job], now);
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
 }

@@ -127,6 +127,18 @@ fn uploads_are_limited_by_the_shard_and_end_with_the_lease() {
 }
 
 #[test]
+fn uploads_of_an_attempt_are_forgotten_when_it_ends() {
+    let (mut hub, project, job, agent) = with_running_job(2);
+    let (digest, uploader) = (Digest::of(b"pack"), Some((agent, LeaseId { job, shard: 0, attempt: 1 })));
+    let blob = BlobRecorded { project, digest, bytes: 1, job: Some(job), uploader, ..Default::default() };
+    hub.batch(vec![blob.into()]).unwrap();
+    assert!(hub.leader.tenants.blobs().has_uploads(job));
+    deliver(&mut hub, agent, job, Runs::span(0, 0));
+    let blobs = hub.leader.tenants.blobs();
+    assert_eq!((blobs.has_uploads(job), blobs.is_held_by(project, &digest, job)), (false, true));
+}
+
+#[test]
 fn named_blobs_outlive_only_a_successful_job() {
     for succeeds in [true, false] {
         let (mut hub, project, job, agent) = with_running_job(1);
