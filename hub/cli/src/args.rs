@@ -12,7 +12,7 @@ const GLOBAL: &str = "Global options";
 #[command(name = "forge", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   forge dev                                             start a local hub with agents
-  forge run --each n=1..9 -- echo {n}                   run your own program for each value
+  forge run --each i=1..9 -- echo {i}                   run your own program for each value
   forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
   forge explain last                                    explain why the latest job is waiting
   forge job show j5 --at 18311                          show a job as of event 18311
