@@ -31,6 +31,7 @@ use openraft::alias::LogIdOf;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use table::Table;
@@ -65,6 +66,8 @@ struct Shared {
     ends: watch::Sender<LogEnds>,
     on_fsync: Option<FsyncObserver>,
     fault: watch::Sender<Option<Fault>>,
+    /// Set once an orderly close has written everything to disk.
+    is_closed: AtomicBool,
 }
 
 struct State {
@@ -108,6 +111,7 @@ impl LogStore {
             space,
             on_fsync: options.on_fsync.clone(),
             fault,
+            is_closed: AtomicBool::new(false),
         });
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         let ends = (recovered.purged, recovered.tail);
@@ -211,7 +215,12 @@ impl Shared {
     }
 
     /// Reports a fatal error and poisons the store so that it cannot be reopened.
+    ///
+    /// After an orderly close this does nothing. A task that outlives the store gets errors, but the data is intact.
     fn fail(&self, what: &str) {
+        if self.is_closed.load(Ordering::SeqCst) {
+            return tracing::debug!(what, "the log store was used after it was closed");
+        }
         let first = self.fault.send_if_modified(|fault| {
             let first = fault.is_none();
             if first {

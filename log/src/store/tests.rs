@@ -420,6 +420,18 @@ async fn poisoned_store_does_not_reopen() {
 }
 
 #[tokio::test]
+async fn read_after_close_does_not_poison_the_store() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let (disk, written) = filled_disk(folder.path(), true).await;
+    let open = || open_store(Disk::Backend(Arc::new(disk.image())), folder.path(), inline());
+    let store = open().expect("the store reopens");
+    store.close().await;
+    assert!(store.slice(0, 1).is_err(), "the entry is not cached, and the database is closed");
+    let store = open().expect("the store is not poisoned");
+    assert_eq!(store.slice(0, 1).expect("the entry is read")[0].log_id, written[0].log_id);
+}
+
+#[tokio::test]
 async fn missing_locked_or_foreign_store_does_not_open() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let path = folder.path().join("raft.redb");

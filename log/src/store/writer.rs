@@ -12,6 +12,7 @@ use openraft::entry::RaftEntry;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -292,6 +293,7 @@ impl Writer {
                 | Command::Purge { done, .. } => done(Ok(())),
                 Command::Close(closed) => {
                     self.flush_all()?;
+                    self.shared.is_closed.store(true, Ordering::SeqCst);
                     self.shared.table.close();
                     // The caller may have stopped waiting.
                     let _ = closed.send(());
