@@ -36,7 +36,7 @@ pub struct Changes {
     /// Deadline relative to submission, e.g. 2h, or `none`
     #[arg(long, value_name = "DURATION")]
     deadline: Option<String>,
-    /// Maximum attempts per shard before the job fails, from 1 to 100
+    /// Maximum attempts per shard or task when agents fail, from 1 to 100
     #[arg(long, value_name = "N")]
     max_attempts: Option<u16>,
 }
