@@ -20,6 +20,7 @@ mod epoch_file;
 pub mod executor;
 pub mod executors;
 mod fleet;
+pub mod interpreters;
 pub mod machine;
 mod moved_hub;
 mod packs;
