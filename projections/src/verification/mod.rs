@@ -1,4 +1,4 @@
-//! Verification: spot checks, trust levels and recalls. `hub/docs/verification.md` describes the scheme.
+//! Verification: spot checks, trust levels and recalls. See `hub/docs/explanation/verification.md`.
 //!
 //! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are in
 //! `rules/verification`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn monitoring_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../hub/docs/monitoring")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../hub/docs/guides/monitoring")
 }
 
 fn read(file: &str) -> String {
@@ -42,7 +42,7 @@ async fn every_documented_metric_is_exported() {
     }
     let names: BTreeSet<&str> = served.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let histograms: BTreeSet<&str> = names.iter().filter_map(|name| name.strip_suffix("_bucket")).collect();
-    for file in ["alerts.yml", "alerts.test.yml", "grafana.json", "README.md", "../reference/metrics.md"] {
+    for file in ["alerts.yml", "alerts.test.yml", "grafana.json", "README.md", "../../reference/metrics.md"] {
         let text = read(file);
         let missing: Vec<&str> =
             metrics_in(&text).into_iter().filter(|name| !names.contains(name) && !histograms.contains(name)).collect();

@@ -1,4 +1,4 @@
-//! Spot checks from sampling to verdict, and their consequences. `hub/docs/verification.md` describes the scheme.
+//! Spot checks from sampling to verdict, and their consequences. See `hub/docs/explanation/verification.md`.
 //!
 //! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`] finds
 //! agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`] takes a
