@@ -97,7 +97,11 @@ pub struct AgentSession {
     had_session: bool,
     up: bool,
     signed_upto: u64,
-    last_signature: Option<Now>,
+    /// The newest job with an acknowledged result.
+    newest_job: JobId,
+    /// Whether the agent has yet to sign upon running out of that job's leases. It does so only once per job, so a small
+    /// job finishes without delay, and a large one does not cost a signature per result.
+    signs_promptly: bool,
     /// The acknowledgement time and job of the oldest unsigned result.
     unsigned: Option<(Now, JobId)>,
     /// When the last result was acknowledged.
@@ -119,7 +123,8 @@ impl AgentSession {
             had_session: false,
             up: false,
             signed_upto: position,
-            last_signature: None,
+            newest_job: JobId(0),
+            signs_promptly: false,
             unsigned: None,
             last_ack: Now(0),
         }
@@ -222,6 +227,8 @@ impl AgentSession {
             (self.position, self.chain) = (welcome.position, welcome.chain);
         }
         self.incarnation = welcome.incarnation;
+        // Job IDs recur after a recovery.
+        self.newest_job = if is_recovered { JobId(0) } else { self.newest_job };
         self.epoch = self.epoch.and(Some(welcome.epoch));
         self.early.clear();
         self.crashed.clear();
@@ -300,24 +307,26 @@ impl AgentSession {
         if !self.up || pending == 0 {
             return None;
         }
-        if pending >= SIGN_RESULTS {
+        if pending >= SIGN_RESULTS || (self.signs_promptly && !self.holds_lease_of(self.newest_job)) {
             return Some(Now(0));
         }
         let (since, job) = self.unsigned?;
         if self.held.is_empty() {
-            let regular = self.last_signature.map_or(Now(0), |at| at.plus(SIGN_WAIT_MS));
-            return Some(regular.min(self.last_ack.plus(SIGN_IDLE_MS)));
+            return Some(since.plus(SIGN_WAIT_MS).min(self.last_ack.plus(SIGN_IDLE_MS)));
         }
+        Some(since.plus(if self.holds_lease_of(job) { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
+    }
+
+    fn holds_lease_of(&self, job: JobId) -> bool {
         let first = LeaseId { job, shard: 0, attempt: 0 };
-        let holds_lease_of_job = self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job);
-        Some(since.plus(if holds_lease_of_job { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
+        self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job)
     }
 
     /// Returns the signature that is due, if any.
     pub fn poll_signature(&mut self, now: Now) -> Option<SignatureDue> {
         self.signature_time().filter(|due| *due <= now)?;
         self.signed_upto = self.position;
-        self.last_signature = Some(now);
+        self.signs_promptly &= self.holds_lease_of(self.newest_job);
         self.unsigned = None;
         Some(SignatureDue { upto: self.position, head: self.chain })
     }
@@ -345,6 +354,9 @@ impl AgentSession {
             self.position += 1;
             self.unsigned.get_or_insert((now, lease.job));
             self.last_ack = now;
+            if lease.job > self.newest_job {
+                (self.newest_job, self.signs_promptly) = (lease.job, true);
+            }
         }
     }
 }

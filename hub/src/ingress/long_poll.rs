@@ -9,8 +9,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const TIMEOUT_MAX: DurationMs = DurationMs(60_000);
-/// Minimum time between checks while the log is busy.
-const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// Upper bound on the pause between checks while the log is busy.
+const PAUSE_MAX: Duration = Duration::from_millis(25);
+/// A request pauses for this fraction of the time it has waited, so short waits stay short and long ones cheap.
+const PAUSE_DIVISOR: u32 = 16;
 
 /// How long a request waits, and for what.
 #[derive(Clone, Copy)]
@@ -53,12 +55,18 @@ impl LongPoll {
 
     /// Waits until `done` holds for this node's state. Returns `false` on timeout or shutdown.
     pub async fn until(&self, request: &ApiRequest, mut done: impl FnMut(&World) -> bool) -> bool {
-        let deadline = request.deadline.min(Instant::now() + Duration::from_millis(self.timeout.0));
+        let started = Instant::now();
+        let deadline = request.deadline.min(started + Duration::from_millis(self.timeout.0));
         let mut applied = request.hub().applied();
         loop {
             applied.borrow_and_update();
             if request.hub().read(&mut done) {
                 return true;
+            }
+            let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
+            // The timer rounds up to whole milliseconds.
+            if pause.as_millis() > 0 {
+                tokio::time::sleep(pause).await;
             }
             tokio::select! {
                 biased;
@@ -66,7 +74,6 @@ impl LongPoll {
                 () = tokio::time::sleep_until(deadline) => return false,
                 changed = applied.changed() => if changed.is_err() { return false },
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }

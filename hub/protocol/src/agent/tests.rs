@@ -103,7 +103,7 @@ fn restarted_agent_adopts_the_hubs_chain_and_signs_it() {
     let mut response = welcome(2, chain_over(&[1, 2]), vec![]);
     response.signed = 1;
     agent.handle_welcome(&response, Now(0)).expect("the hub is ahead");
-    assert_eq!(agent.poll_signature(Now(0)), Some(SignatureDue { upto: 2, head: chain_over(&[1, 2]) }));
+    assert_eq!(agent.poll_signature(Now(20)), Some(SignatureDue { upto: 2, head: chain_over(&[1, 2]) }));
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn agent_signs_after_256_results_or_one_second() {
 }
 
 #[test]
-fn idle_agent_signs_immediately_or_after_20_ms() {
+fn idle_agent_signs_at_once_the_first_time_and_then_after_20_ms() {
     let mut agent = up();
     deliver(&mut agent, 1);
     agent.handle_ack(lease(1), 1, Now(10)).expect("ack");
@@ -146,12 +146,27 @@ fn idle_agent_signs_immediately_or_after_20_ms() {
 }
 
 #[test]
-fn results_of_another_job_are_signed_after_250_ms() {
+fn busy_agent_signs_a_new_job_at_once_the_first_time_and_then_after_250_ms() {
     let mut agent = up();
-    agent.handle_assign(LeaseId { job: JobId(10), shard: 0, attempt: 1 });
+    agent.handle_assign(LeaseId { job: JobId(8), shard: 0, attempt: 1 });
     deliver(&mut agent, 1);
-    agent.handle_ack(lease(1), 1, Now(10)).expect("ack");
+    agent.handle_ack(lease(1), 1, Now(5)).expect("ack");
+    assert_eq!(agent.poll_signature(Now(5)).map(|s| s.upto), Some(1));
+    deliver(&mut agent, 2);
+    agent.handle_ack(lease(2), 2, Now(10)).expect("ack");
     assert_eq!(agent.signature_time(), Some(Now(260)));
+}
+
+#[test]
+fn each_of_a_series_of_small_jobs_is_signed_at_once() {
+    let mut agent = up();
+    for n in 1..=3 {
+        let lease = LeaseId { job: JobId(n), shard: 0, attempt: 1 };
+        agent.handle_assign(lease);
+        agent.handle_finished(lease, AttemptOutcome::of(vec![]));
+        agent.handle_ack(lease, n, Now(n)).expect("ack");
+        assert_eq!(agent.poll_signature(Now(n)).map(|s| s.upto), Some(n));
+    }
 }
 
 #[test]
