@@ -65,7 +65,11 @@ impl SucceededJob {
         let submitted = &self.job.submitted;
         let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
         if self.job.tasks.is_some() {
-            let tasks = self.job.stages.first().and_then(|stage| Tasks::of(&submitted.spec, &stage.plan_body));
+            let tasks = self
+                .job
+                .stages
+                .first()
+                .and_then(|stage| forge_adapters::tasks_of(&submitted.kind, &submitted.spec, &stage.plan_body));
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
         }
         let document = document(self.job.result.as_ref().ok_or_else(malformed)?, blobs)?;

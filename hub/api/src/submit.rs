@@ -186,7 +186,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
     let (request, (adapter, checked)) = fields::finish(faults, request.zip(spec))?;
 
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
-    requirements.software.extend(adapter.policy(&checked.spec).software.iter().map(|name| String::from(*name)));
+    requirements.software.extend(adapter.policy(&checked.spec).software);
     if requirements.mem_bytes_min == 0 {
         requirements.mem_bytes_min = adapter.default_memory_bytes(&checked.spec);
     }

@@ -1,9 +1,11 @@
-//! The tasks of a command job.
+//! The tasks of a `command` or `python` job.
 
 use crate::job::TaskProgress;
 use crate::readable::{binary_bytes, span};
 use crate::text;
-use forge_adapters::command::{Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, TaskResult, Tasks};
+use forge_adapters::command::{
+    Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, TaskResult, TaskValue, Tasks,
+};
 use forge_event::{ShardAbandoned, named};
 use forge_projections::{RowOutcome, TaskRow};
 use serde::{Deserialize, Serialize};
@@ -50,6 +52,8 @@ named! {
         Exit = "exit",
         /// The program was killed by a signal.
         Signal = "signal",
+        /// The Python function raised an exception.
+        Exception = "exception",
         Timeout = "timeout",
         OutOfMemory = "out_of_memory",
         OutOfDisk = "out_of_disk",
@@ -80,7 +84,7 @@ pub struct TaskOutput {
     pub executable: bool,
 }
 
-/// One run of a command, with one combination of parameters. Measurements are null until the program has finished.
+/// One run of a command with one combination of parameters, or a batch of calls of a Python function. Measurements are null until the program has finished.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
@@ -96,7 +100,7 @@ pub struct Task {
     /// The task's parameters, in the order of the spec. Every value is a string.
     #[schema(value_type = BTreeMap<String, String>)]
     pub params: Map<String, Value>,
-    /// The last line of stdout if that is a JSON object, and otherwise empty.
+    /// A command's last line of stdout or a function's return value if that is a JSON object, and otherwise empty.
     #[schema(value_type = Object)]
     pub fields: Map<String, Value>,
     pub duration_ms: Option<u64>,
@@ -113,6 +117,8 @@ pub struct Task {
     /// How much the program wrote, including what was omitted from the log.
     pub stdout_bytes: Option<u64>,
     pub stderr_bytes: Option<u64>,
+    /// The size of the values and exceptions of a Python task. Get them from `/v1/jobs/{id}/values`.
+    pub value_bytes: Option<u64>,
 }
 
 impl Task {
@@ -128,7 +134,13 @@ impl Task {
         {
             let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
             let saved_paths = tasks.saved_paths(number, &values, &result.outputs);
-            task.exit_code = if let Outcome::Exited(code) = result.outcome { Some(code) } else { None };
+            task.value_bytes = result.value.as_ref().map(TaskValue::bytes);
+            task.exit_code = match result.outcome {
+                // A function that has returned has not exited.
+                Outcome::Exited(0) if result.value.is_some() => None,
+                Outcome::Exited(code) => Some(code),
+                _ => None,
+            };
             task.fields = result.parsed_fields();
             (task.duration_ms, task.cpu_ms) = (Some(result.duration_ms), Some(result.cpu_ms));
             task.peak_memory_bytes = result.sampled_memory_bytes();
@@ -180,6 +192,8 @@ impl TaskFailure {
                 let detail = format!("killed by signal {signal}{}", name.unwrap_or_default());
                 TaskFailure { signal: Some(signal), ..failure(Cause::Signal, &detail) }
             }
+            Outcome::Raised(summary) => failure(Cause::Exception, &format!("raised {summary}")),
+            Outcome::NoReturn => failure(Cause::Exit, "the worker ended before the function had returned"),
             Outcome::Timeout => {
                 failure(Cause::Timeout, &format!("stopped at its time limit, after {}", span(result.duration_ms)))
             }
@@ -206,7 +220,7 @@ impl TaskFailure {
     }
 }
 
-/// The tasks that failed with the same cause, exit code and signal.
+/// The tasks that failed with the same cause, exit code, signal and type of exception.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FailureGroup {
     pub cause: Cause,
@@ -253,7 +267,7 @@ impl TaskColumn {
     }
 }
 
-/// An overview of the tasks of a command job.
+/// An overview of the tasks of a job.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskSummary {
     pub counts: TaskProgress,

@@ -39,6 +39,7 @@ pub mod monte_carlo;
 pub mod npy;
 pub mod null;
 pub mod number;
+pub mod python;
 pub mod results;
 pub mod shard_results;
 pub mod shard_size;
@@ -67,6 +68,7 @@ static KINDS: &[Registration] = &[
     register::<climate_pca::result::ClimatePcaResult>(&climate_pca::ClimatePca, climate_pca::fields::describe),
     register::<cat_model::result::CatModelResult>(&cat_model::CatModel, cat_model::fields::describe),
     register::<command::result::CommandResult>(&command::Command, command::fields::describe),
+    register::<python::result::PythonResult>(&python::Python, python::fields::describe),
     register::<null::result::NullResult>(&null::Null, null::fields::describe),
 ];
 
@@ -82,6 +84,20 @@ pub fn descriptions() -> Vec<fields::Kind> {
 /// Returns the format of a kind's result documents, or `None` for an unknown kind.
 pub fn result_format(kind: &str) -> Option<ResultFormat> {
     find(kind).map(|registered| registered.result)
+}
+
+/// Returns whether the shards of a kind are tasks, which run the client's own code.
+pub fn has_tasks(kind: &str) -> bool {
+    [command::KIND, python::KIND].contains(&kind)
+}
+
+/// Returns the tasks of a job, given its canonical spec and the body of its plan, or `None` if its kind has none.
+pub fn tasks_of(kind: &str, spec: &[u8], plan: &[u8]) -> Option<command::Tasks> {
+    match kind {
+        command::KIND => command::Tasks::of(spec, plan),
+        python::KIND => python::tasks(plan),
+        _ => None,
+    }
 }
 
 /// The adapters built into this binary.

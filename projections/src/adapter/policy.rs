@@ -1,5 +1,7 @@
 //! How the shards of a job may be run.
 
+use alloc::string::String;
+use alloc::vec::Vec;
 use forge_event::DurationMs;
 use serde::{Deserialize, Serialize};
 
@@ -15,13 +17,13 @@ pub enum Reproducibility {
 }
 
 /// How the shards of a job may be run. The scheduler and verification consult this, and never name a kind.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExecutionPolicy {
     pub reproducibility: Reproducibility,
     /// Whether a straggling shard may run on a second agent at the same time.
     pub allows_speculation: bool,
     /// The software that an agent must have, in ascending order.
-    pub software: &'static [&'static str],
+    pub software: Vec<String>,
     /// Set if each shard is a task.
     pub tasks: Option<TaskPolicy>,
 }
@@ -31,7 +33,7 @@ impl ExecutionPolicy {
     pub const PURE: ExecutionPolicy = ExecutionPolicy {
         reproducibility: Reproducibility::BitExact,
         allows_speculation: true,
-        software: &[],
+        software: Vec::new(),
         tasks: None,
     };
 
@@ -40,7 +42,7 @@ impl ExecutionPolicy {
         ExecutionPolicy {
             reproducibility: Reproducibility::Never,
             allows_speculation: is_deterministic,
-            software: &[],
+            software: Vec::new(),
             tasks: Some(tasks),
         }
     }

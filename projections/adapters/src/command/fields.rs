@@ -41,7 +41,12 @@ pub fn is_name(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && is_identifier(text)
 }
 
-fn formatted(expected: &'static str, example: &'static str, keywords: Value, accepts: fn(&str) -> bool) -> Type {
+pub(crate) fn formatted(
+    expected: &'static str,
+    example: &'static str,
+    keywords: Value,
+    accepts: fn(&str) -> bool,
+) -> Type {
     Type::Formatted(Format { expected, example, accepts, keywords })
 }
 
@@ -59,7 +64,7 @@ fn pattern() -> Type {
     formatted("1 to 255 bytes long", "plot.png", keywords, |text| (1..=PATTERN_BYTES_MAX).contains(&text.len()))
 }
 
-fn environment() -> Type {
+pub(crate) fn environment() -> Type {
     let expected = "a variable name of letters, digits and underscores that does not start with FORGE_";
     let accepts = |name: &str| is_identifier(name) && !name.starts_with("FORGE_");
     let key = formatted(expected, "PYTHONPATH", json!({"minLength": 1}), accepts);
@@ -87,64 +92,72 @@ fn axis() -> Vec<Field> {
     ]
 }
 
+/// Returns the fields that make up a job's [`TaskPolicy`](forge_projections::adapter::TaskPolicy), given the description of
+/// `time_limit`.
+pub(crate) fn limits(time_limit_description: &'static str) -> Vec<Field> {
+    vec![
+        with_default("time_limit", time_limit(), "1h", time_limit_description),
+        with_default("retries", Type::Integer(0..=RETRIES_MAX), 0, "How many times a task that fails is run again."),
+        optional(
+            "max_failures",
+            Type::Integer(1..=TASKS_MAX),
+            "Stop the job once this many tasks have failed. By default, all tasks run.",
+        ),
+        optional(
+            "max_memory",
+            Type::Integer(1..=MEMORY_BYTES_MAX),
+            "A task that runs out of memory is run again with twice as much, up to this limit.",
+        )
+        .unit("bytes"),
+        with_default(
+            "network",
+            Type::Boolean,
+            false,
+            "Allow network access. The job then runs only on agents whose owner allows it too.",
+        ),
+    ]
+}
+
+pub(crate) fn log_limit() -> Field {
+    with_default(
+        "log_limit",
+        Type::Integer(1..=LOG_BYTES_MAX),
+        LOG_BYTES_DEFAULT,
+        "How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.",
+    )
+    .unit("bytes")
+}
+
 pub fn describe() -> Kind {
-    Kind {
-        name: "command",
-        summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",
-        fields: vec![
-            required(
-                "argv",
-                list(text(), 1..=ARGUMENTS_MAX),
-                "The program and its arguments, which no shell interprets. Placeholders such as `{rate}` are replaced with the task's parameters.",
-            ),
-            with_default(
-                "each",
-                list(Type::Object(axis()), 0..=AXES_MAX),
-                json!([]),
-                "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
-            ),
-            optional(
-                "inputs",
-                Type::Blob,
-                "A JSON manifest of the files that appear, read-only, in each task's folder.",
-            ),
-            with_default(
-                "file_parameters",
-                list(name(), 0..=PARAMETERS_MAX),
-                json!([]),
-                "Parameters whose value is the path of a file or folder in the manifest. Only that task gets it.",
-            ),
-            with_default(
-                "outputs",
-                list(pattern(), 0..=PATTERNS_MAX),
-                json!([]),
-                "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
-            ),
-            with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
-            with_default("time_limit", time_limit(), "1h", "How long one task may run, at most `30d`."),
-            with_default(
-                "retries",
-                Type::Integer(0..=RETRIES_MAX),
-                0,
-                "How many times a task whose program fails is run again.",
-            ),
-            optional(
-                "max_failures",
-                Type::Integer(1..=TASKS_MAX),
-                "Stop the job once this many tasks have failed. By default, all tasks run.",
-            ),
-            optional(
-                "max_memory",
-                Type::Integer(1..=MEMORY_BYTES_MAX),
-                "A task that runs out of memory is run again with twice as much, up to this limit.",
-            )
-            .unit("bytes"),
-            with_default(
-                "network",
-                Type::Boolean,
-                false,
-                "Allow network access. The job then runs only on agents whose owner allows it too.",
-            ),
+    let mut fields = vec![
+        required(
+            "argv",
+            list(text(), 1..=ARGUMENTS_MAX),
+            "The program and its arguments, which no shell interprets. Placeholders such as `{rate}` are replaced with the task's parameters.",
+        ),
+        with_default(
+            "each",
+            list(Type::Object(axis()), 0..=AXES_MAX),
+            json!([]),
+            "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
+        ),
+        optional("inputs", Type::Blob, "A JSON manifest of the files that appear, read-only, in each task's folder."),
+        with_default(
+            "file_parameters",
+            list(name(), 0..=PARAMETERS_MAX),
+            json!([]),
+            "Parameters whose value is the path of a file or folder in the manifest. Only that task gets it.",
+        ),
+        with_default(
+            "outputs",
+            list(pattern(), 0..=PATTERNS_MAX),
+            json!([]),
+            "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
+        ),
+        with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
+    ];
+    fields.extend(limits("How long one task may run, at most `30d`."));
+    fields.extend([
             with_default(
                 "deterministic",
                 Type::Boolean,
@@ -152,14 +165,11 @@ pub fn describe() -> Kind {
                 "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
             ),
             with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
-            with_default(
-                "log_limit",
-                Type::Integer(1..=LOG_BYTES_MAX),
-                LOG_BYTES_DEFAULT,
-                "How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.",
-            )
-            .unit("bytes"),
-        ],
+log_limit()]);
+    Kind {
+        name: "command",
+        summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",
+        fields,
         variants: vec![],
         example: json!({"argv": ["echo", "{rate}"], "each": [{"name": "rate", "values": ["0.01", "0.05"]}]}),
     }

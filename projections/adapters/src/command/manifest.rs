@@ -6,13 +6,16 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of input files of a job, including the outputs of the jobs that it runs after.
 pub const INPUTS_MAX: usize = 100_000;
 /// Maximum size of a manifest.
 pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+/// Memory per byte of a manifest, for its text, its entries and their encoding.
+pub(super) const MANIFEST_FACTOR: u64 = 6;
+pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use smaller tables or fewer input files" };
 
 /// An entry of the manifest, which is a JSON array of these.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,7 +46,7 @@ impl InputFile {
     }
 
     /// Checks that the file lies within a blob of the project.
-    pub(super) fn check_blob(&self, blobs: &dyn Blobs) -> Result<(), FileFault> {
+    pub(crate) fn check_blob(&self, blobs: &dyn Blobs) -> Result<(), FileFault> {
         if self.bytes == 0 {
             return Ok(());
         }
@@ -59,8 +62,13 @@ impl InputFile {
     }
 }
 
+/// Reserves the memory to [`read`] a manifest.
+pub(crate) fn reserve(digest: &Digest, blobs: &dyn Blobs) -> Result<(), Fault> {
+    blobs.reserve(MANIFEST_FACTOR * blobs.stat(digest)?.min(MANIFEST_BYTES_MAX), FILES)
+}
+
 /// Reads a manifest without validating its entries.
-pub(super) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, FileFault> {
+pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, FileFault> {
     let text = blobs.whole(digest, MANIFEST_BYTES_MAX).map_err(|Fault { code, detail }| {
         FileFault::new(code, detail, "upload a manifest of at most 32 MiB; put many small files into an archive")
     })?;
@@ -71,7 +79,7 @@ pub(super) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>,
 }
 
 /// Sorts files by path, and checks that all of them can be created in one folder.
-pub(super) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFault> {
+pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFault> {
     if files.len() > INPUTS_MAX {
         let detail = format!("{} input files exceed the limit of {INPUTS_MAX}", files.len());
         return Err(FileFault::new("too-many-inputs", detail, "put small files into an archive"));

@@ -6,7 +6,7 @@
 
 pub(crate) mod fields;
 mod grid;
-mod manifest;
+pub(crate) mod manifest;
 mod path;
 mod pattern;
 mod plan;
@@ -27,12 +27,14 @@ pub use path::{PATH_BYTES_MAX, check_path, collision};
 pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
+pub(crate) use spec::duration;
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_result::{
-    FIELDS_BYTES_MAX, Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, Output, Slice, TaskResult, fields_of,
-    outputs_fit,
+    FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, Output, Slice,
+    TaskResult, TaskValue, fields_of, outputs_fit,
 };
+pub(crate) use tasks::task_seed;
 pub use tasks::{Parameter, Tasks, number};
 
 use crate::canonical::{canonical, parse_checked};
@@ -45,9 +47,9 @@ use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobFile, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
+    SpecFault, TaskOutcome, TaskVerdict, UploadLimit,
 };
-use result::Counter;
+use result::{CommandResult, Counter};
 use serde_json::Value;
 use tasks::PlanHead;
 
@@ -98,13 +100,11 @@ impl Adapter for Command {
     }
 
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        MEMORY_BYTES_DEFAULT.min(parse_checked::<Spec>(spec).max_memory.unwrap_or(u64::MAX))
+        parse_checked::<Spec>(spec).default_memory_bytes()
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
-        let Spec { time_limit, retries, max_failures, max_memory, network, deterministic, .. } = parse_checked(spec);
-        let tasks = TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network };
-        ExecutionPolicy::of_tasks(tasks, deterministic)
+        parse_checked::<Spec>(spec).policy()
     }
 
     fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
@@ -188,10 +188,10 @@ impl Adapter for Command {
     }
 
     fn new_accumulator(&self, _spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator> {
-        Box::new(Counter { tasks: PlanHead::of(plan).tasks, folded: 0 })
+        Box::new(Counter::new(CommandResult { tasks: PlanHead::of(plan).tasks }))
     }
 
     fn decode_accumulator(&self, _spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
-        Some(Box::new(Counter::decode(PlanHead::of(plan).tasks, bytes)?))
+        Some(Box::new(Counter::decode(CommandResult { tasks: PlanHead::of(plan).tasks }, bytes)?))
     }
 }

@@ -4,7 +4,7 @@
 
 use super::fields::TASKS_MAX;
 use super::grid;
-use super::manifest::{self, InputFile, MANIFEST_BYTES_MAX};
+use super::manifest::{self, FILES, InputFile, MANIFEST_BYTES_MAX, MANIFEST_FACTOR};
 use super::program::Stored;
 use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
@@ -17,14 +17,11 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, MemoryCause, NoBlobs, Plan, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, NoBlobs, Plan, SpecFault};
 
 const INPUTS: &str = "/spec/inputs";
 /// Size of the parts in which a table is written.
 const PART_BYTES: usize = 1 << 20;
-/// Memory per byte of a manifest, for its text, its entries and their encoding.
-const MANIFEST_FACTOR: u64 = 6;
-const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use smaller tables or fewer input files" };
 
 /// Runs all of the hub's checks on a spec whose files have not been uploaded yet, and returns its number of tasks.
 ///
@@ -127,7 +124,7 @@ pub(super) fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<Spe
 
 /// Returns the blobs that a manifest refers to, in ascending order.
 pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
-    blobs.reserve(MANIFEST_FACTOR * blobs.stat(digest)?.min(MANIFEST_BYTES_MAX), FILES)?;
+    manifest::reserve(digest, blobs)?;
     let files = manifest::read(digest, blobs)?;
     let digests: BTreeSet<Digest> = files.iter().filter(|file| file.bytes > 0).map(|file| file.digest).collect();
     Ok(digests.into_iter().collect())

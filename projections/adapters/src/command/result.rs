@@ -7,12 +7,13 @@ use crate::results::{Document, unsigned};
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::fmt::Debug;
 use forge_event::ShardIndex;
 use forge_projections::adapter::{Accumulator, Metadata};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommandResult {
     pub tasks: u64,
 }
@@ -37,26 +38,32 @@ impl Document for CommandResult {
     }
 }
 
+/// The accumulator of a job with tasks, whose document is known in advance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Counter {
-    pub tasks: u64,
-    /// Stays below `tasks` if the job reuses rows of another.
-    pub folded: u64,
+pub(crate) struct Counter<D> {
+    document: D,
+    /// Stays below the number of tasks if the job reuses rows of another.
+    folded: u64,
 }
 
-impl Counter {
-    pub fn decode(tasks: u64, bytes: &[u8]) -> Option<Counter> {
-        Some(Counter { tasks, folded: u64::from_le_bytes(bytes.try_into().ok()?) })
+impl<D> Counter<D> {
+    pub fn new(document: D) -> Counter<D> {
+        Counter { document, folded: 0 }
+    }
+
+    pub fn decode(document: D, bytes: &[u8]) -> Option<Counter<D>> {
+        Some(Counter { document, folded: u64::from_le_bytes(bytes.try_into().ok()?) })
     }
 }
 
-impl Accumulator for Counter {
+impl<D: Document + Copy + Debug + Send + Sync + 'static> Accumulator for Counter<D> {
     fn fold(&mut self, _shard: ShardIndex, _result: &[u8]) {
         self.folded += 1;
     }
 
     fn merge(&mut self, other: &[u8]) {
-        self.folded += Counter::decode(self.tasks, other).expect("merged accumulators belong to the same stage").folded;
+        self.folded +=
+            Counter::decode(self.document, other).expect("merged accumulators belong to the same stage").folded;
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -68,7 +75,7 @@ impl Accumulator for Counter {
     }
 
     fn finish(&self) -> Option<Vec<u8>> {
-        Some(CommandResult { tasks: self.tasks }.encode())
+        Some(self.document.encode())
     }
 
     fn clone_box(&self) -> Box<dyn Accumulator> {

@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs};
+use forge_projections::adapter::{ExecutionPolicy, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -87,6 +88,17 @@ impl Spec {
         (invalid == 0).then(|| serde_json::from_value(valid).expect("`Spec` matches its description"))
     }
 
+    pub(crate) fn policy(&self) -> ExecutionPolicy {
+        let Spec { time_limit, retries, max_failures, max_memory, network, deterministic, .. } = *self;
+        let tasks = TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network };
+        ExecutionPolicy::of_tasks(tasks, deterministic)
+    }
+
+    /// Returns the memory of a task whose job requires none.
+    pub(crate) fn default_memory_bytes(&self) -> u64 {
+        fields::MEMORY_BYTES_DEFAULT.min(self.max_memory.unwrap_or(u64::MAX))
+    }
+
     /// Returns the digests of the tables, in the order of `each`.
     pub fn tables(&self) -> impl Iterator<Item = Digest> + '_ {
         self.each.iter().filter_map(|axis| if let Axis::Table { table } = axis { Some(*table) } else { None })
@@ -138,7 +150,7 @@ impl Axis {
 }
 
 /// Serializes a duration in the largest unit that divides it.
-mod duration {
+pub(crate) mod duration {
     use crate::fields::duration::{parse, show};
     use alloc::string::String;
     use forge_event::DurationMs;

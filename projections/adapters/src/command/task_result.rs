@@ -14,6 +14,8 @@ pub const OUTPUTS_MAX: usize = 500;
 pub const OUTPUT_PATHS_BYTES_MAX: usize = 30 << 10;
 /// Maximum length of [`TaskResult::fields`].
 pub const FIELDS_BYTES_MAX: usize = 4096;
+/// Maximum size of a [`TaskValue::Inline`].
+pub const INLINE_VALUE_BYTES_MAX: usize = 256;
 /// Maximum nesting of the fields. JSON parsers limit the depth of the responses that contain them.
 const FIELDS_DEPTH_MAX: usize = 32;
 
@@ -51,6 +53,24 @@ pub struct Output {
     pub executable: bool,
 }
 
+/// What the calls of a Python task have produced: a [`record`](crate::python::record) for each.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskValue {
+    /// At most [`INLINE_VALUE_BYTES_MAX`].
+    Inline(Vec<u8>),
+    Stored(Slice),
+}
+
+impl TaskValue {
+    /// Returns the size of all records.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            TaskValue::Inline(bytes) => bytes.len() as u64,
+            TaskValue::Stored(slice) => slice.bytes,
+        }
+    }
+}
+
 /// How a task ended. Anything but `Exited(0)` is a failure.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
@@ -65,11 +85,30 @@ pub enum Outcome {
     UnsafeOutput(String),
     /// The outputs do not pass [`outputs_fit`], so none of them is kept.
     TooManyOutputs,
+    /// A Python function raised an exception, with this type and message: `ValueError: …`.
+    Raised(String),
+    /// A Python worker exited with 0, or sent an invalid reply, before the function had returned.
+    NoReturn,
 }
 
 impl Outcome {
     pub fn is_success(&self) -> bool {
         *self == Outcome::Exited(0)
+    }
+
+    /// Returns the name of this kind of failure in the REST API.
+    pub fn cause(&self) -> &'static str {
+        match self {
+            Outcome::Exited(_) | Outcome::NoReturn => "exit",
+            Outcome::Signalled(_) => "signal",
+            Outcome::Timeout => "timeout",
+            Outcome::OutOfMemory => "out_of_memory",
+            Outcome::OutOfDisk => "out_of_disk",
+            Outcome::MissingOutput(_) => "missing_output",
+            Outcome::UnsafeOutput(_) => "unsafe_output",
+            Outcome::TooManyOutputs => "too_many_outputs",
+            Outcome::Raised(_) => "exception",
+        }
     }
 }
 
@@ -79,7 +118,7 @@ impl Default for Outcome {
     }
 }
 
-/// The result of a command's shard. A program that fails has one too.
+/// The result of a task's shard. A program that fails has one too.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskResult {
     pub outcome: Outcome,
@@ -98,13 +137,16 @@ pub struct TaskResult {
     /// In any order, each path once.
     #[serde(deserialize_with = "at_most::<_, _, OUTPUTS_MAX>")]
     pub outputs: Vec<Output>,
+    /// Only a Python task has one. If that has succeeded, it must.
+    pub value: Option<TaskValue>,
 }
 
 impl TaskResult {
-    /// Encodes the result, with a name in its outcome truncated to [`PATH_BYTES_MAX`].
+    /// Encodes the result, with the text in its outcome truncated to [`PATH_BYTES_MAX`].
     pub fn encode(&self) -> Vec<u8> {
         let mut result = self.clone();
-        if let Outcome::MissingOutput(name) | Outcome::UnsafeOutput(name) = &mut result.outcome {
+        if let Outcome::MissingOutput(name) | Outcome::UnsafeOutput(name) | Outcome::Raised(name) = &mut result.outcome
+        {
             name.truncate(name.floor_char_boundary(PATH_BYTES_MAX));
         }
         encoding::encode(&result)
@@ -114,10 +156,11 @@ impl TaskResult {
         encoding::decode(bytes)
     }
 
-    /// Returns the slices of the logs and the outputs that are not empty.
+    /// Returns the slices of the logs, the outputs and the value that are not empty.
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
-        logs.chain(self.outputs.iter().map(|output| &output.contents)).filter(|slice| slice.bytes > 0)
+        let value = if let Some(TaskValue::Stored(slice)) = &self.value { Some(slice) } else { None };
+        logs.chain(self.outputs.iter().map(|output| &output.contents)).chain(value).filter(|slice| slice.bytes > 0)
     }
 
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
@@ -193,6 +236,7 @@ mod tests {
             stdout: log,
             stderr: log,
             outputs,
+            value: None,
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
         assert!(outputs_fit(result.outputs.iter().map(|output| output.path.as_str())));

@@ -66,7 +66,7 @@ impl PlanHead {
 
 /// Returns the seed of a task. It is below 2³¹, which every random number generator accepts, and differs between the
 /// tasks of a job, because each step is a bijection.
-pub(super) fn task_seed(job_seed: u64, task: u32) -> u32 {
+pub(crate) fn task_seed(job_seed: u64, task: u32) -> u32 {
     let keys = Digest::of(&job_seed.to_le_bytes()).0;
     keys.as_chunks::<4>().0[..3].iter().fold(task, |seed, key| {
         let mixed = (seed ^ u32::from_le_bytes(*key)).wrapping_mul(0x9e37_79b1) & (u32::MAX >> 1);
@@ -88,6 +88,13 @@ impl Tasks {
     pub fn of(spec: &[u8], plan: &[u8]) -> Option<Tasks> {
         let (head, layout): (PlanHead, Layout) = postcard::from_bytes(plan).ok()?;
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
+    }
+
+    /// Returns tasks that have neither parameters nor output files.
+    pub(crate) fn numbered(count: u64) -> Tasks {
+        let extents = vec![Extent { rows: count, ..Extent::default() }];
+        let layout = Layout { parameters: Vec::new(), extents, is_distinct: Vec::new() };
+        Tasks { spec: Spec::default(), layout, blob: Digest::default(), outputs: Vec::new() }
     }
 
     pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {

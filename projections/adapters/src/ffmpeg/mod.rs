@@ -165,7 +165,11 @@ impl Adapter for Ffmpeg {
     }
 
     fn policy(&self, _: &[u8]) -> ExecutionPolicy {
-        ExecutionPolicy { reproducibility: Reproducibility::SameBuild, software: &["ffmpeg"], ..ExecutionPolicy::PURE }
+        ExecutionPolicy {
+            reproducibility: Reproducibility::SameBuild,
+            software: alloc::vec!["ffmpeg".into()],
+            ..ExecutionPolicy::PURE
+        }
     }
 
     fn shard_blobs(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Vec<Digest> {

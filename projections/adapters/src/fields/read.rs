@@ -320,7 +320,9 @@ impl<'a> Node<'a> {
         }
         let found = types.iter().find(|alternative| match (alternative, self.value) {
             (Type::Enum(values), Value::String(text)) => values.contains(&text.as_str()),
-            (Type::Blob, Value::String(_)) | (Type::List(..), Value::Array(_)) => true,
+            (Type::Blob, Value::String(_))
+            | (Type::List(..), Value::Array(_))
+            | (Type::Object(_), Value::Object(_)) => true,
             _ => false,
         });
         found.or(types.first())

@@ -152,9 +152,10 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     let policy = adapters.adapter(&e.kind, e.adapter_version).map(|adapter| adapter.policy(&e.spec));
-    ensure(policy.is_none_or(|policy| policy.tasks.is_none()) || ordered_checks_percent(e.verify) == 0, || {
-        Rejection::out_of_range("/verify", "the results of your own program cannot be verified; omit `verify`")
-    })?;
+    ensure(
+        policy.as_ref().is_none_or(|policy| policy.tasks.is_none()) || ordered_checks_percent(e.verify) == 0,
+        || Rejection::out_of_range("/verify", "the results of your own program cannot be verified; omit `verify`"),
+    )?;
     let is_reproducible = policy.is_some_and(|policy| policy.is_bit_exact());
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(

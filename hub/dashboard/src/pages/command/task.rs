@@ -37,6 +37,7 @@ pub fn advice(cause: Cause) -> &'static str {
     match cause {
         Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
         Cause::Signal => "The program crashed or was killed. Check stderr.",
+        Cause::Exception => "The traceback is on stderr. If the failure is temporary, retry, or pass `retries=N`.",
         Cause::Timeout => "Retry with a longer time limit.",
         Cause::OutOfMemory => "Retry with more memory.",
         Cause::OutOfDisk => "Retry with more scratch space.",

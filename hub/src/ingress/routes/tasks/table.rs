@@ -59,7 +59,9 @@ impl TaskTable {
                 job: job.clone(),
                 index: EventIndex(world.head.events),
                 is_final,
-                tasks: job.stages.first().and_then(|stage| Tasks::of(&job.submitted.spec, &stage.plan_body)),
+                tasks: job.stages.first().and_then(|stage| {
+                    forge_adapters::tasks_of(&job.submitted.kind, &job.submitted.spec, &stage.plan_body)
+                }),
                 work: world.scheduler.work(id).cloned(),
                 leases: leases.collect(),
             })

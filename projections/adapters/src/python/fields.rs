@@ -1,0 +1,119 @@
+//! The fields of a `python` spec, and their limits.
+
+use super::source::{INLINE_BYTES_MAX, is_inline};
+use crate::command::fields::{self as command, formatted};
+use crate::fields::{Field, Kind, Type, list, optional, required, with_default};
+use alloc::vec;
+use alloc::vec::Vec;
+use serde_json::json;
+
+/// Maximum number of items in a job.
+pub const ITEMS_MAX: u64 = command::TASKS_MAX;
+/// Maximum number of items in a task.
+pub const BATCH_SIZE_MAX: u64 = 1000;
+/// Maximum number of requirements in `packages`.
+pub const PACKAGES_MAX: usize = 1024;
+/// Maximum number of `objects`.
+pub const OBJECTS_MAX: usize = 512;
+const REQUIREMENT_BYTES_MAX: usize = 255;
+const NAME_BYTES_MAX: usize = 255;
+/// Installers take a name that ends in one of these for a local file.
+const ARCHIVE_EXTENSIONS: [&str; 13] =
+    [".whl", ".zip", ".tar", ".gz", ".bz2", ".xz", ".zst", ".lz", ".lzma", ".tgz", ".tbz", ".txz", ".tlz"];
+
+/// Returns whether `text` is a requirement that can only name a package in an index: a name, with optional extras,
+/// versions and markers. Options, paths and URLs are not.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::python::is_requirement;
+///
+/// assert!(is_requirement("dask[array] >=2024.1, <2026; python_version >= '3.10'"));
+/// assert!(!is_requirement("numpy @ https://example.com/numpy.whl"));
+/// ```
+pub fn is_requirement(text: &str) -> bool {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let name = text.split(|c| !is_name(c)).next().unwrap_or_default().to_ascii_lowercase();
+    text.len() <= REQUIREMENT_BYTES_MAX
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| is_name(c) || " [](),<>=!~*+;'\"".contains(c))
+        && !text.contains(" -")
+        && !ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
+}
+
+fn version() -> Type {
+    let accepts = |text: &str| matches!(text.as_bytes(), [b'3', b'.', b'1'..=b'9', b'0'..=b'9']);
+    let expected = "a minor version of Python from 3.10 on, without the patch number";
+    formatted(expected, "3.12", json!({"pattern": r"^3\.[1-9][0-9]$"}), accepts)
+}
+
+fn requirement() -> Type {
+    let expected = "a package name with optional extras, versions and markers, and not an option, a path or a URL";
+    formatted(expected, "numpy==2.1.3", json!({"minLength": 1, "maxLength": REQUIREMENT_BYTES_MAX}), is_requirement)
+}
+
+fn source() -> Type {
+    let keywords = json!({"minLength": 4, "maxLength": INLINE_BYTES_MAX.div_ceil(3) * 4});
+    let base64 = formatted("padded base64 for at most 8 KiB; upload more as a blob", "gAVOLg==", keywords, is_inline);
+    let inline = required("base64", base64, "The bytes themselves, if there are at most 8 KiB.");
+    Type::AnyOf(vec![Type::Blob, Type::Object(vec![inline])])
+}
+
+fn name() -> Type {
+    let accepts = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+    let keywords = json!({"minLength": 1, "maxLength": NAME_BYTES_MAX});
+    formatted("1 to 255 bytes long, without control characters", "simulate", keywords, accepts)
+}
+
+/// Returns the settings that mean the same as for a command.
+fn settings() -> Vec<Field> {
+    let mut settings = vec![with_default("env", command::environment(), json!({}), "Environment variables.")];
+    settings.extend(command::limits("How long one call may run, at most `30d`."));
+    settings
+        .extend([with_default("seed", Type::Seed, 0, "Determines each call's `FORGE_SEED`."), command::log_limit()]);
+    settings
+}
+
+pub fn describe() -> Kind {
+    let own = [
+        required(
+            "python",
+            version(),
+            "The version of Python that made the pickles. Only agents that have it run the job.",
+        ),
+        optional(
+            "packages",
+            list(requirement(), 0..=PACKAGES_MAX),
+            "Requirements, which each agent installs from wheels into a virtual environment of their own. By default, the agent's interpreter is used as it is.",
+        ),
+        optional("modules", Type::Blob, "A JSON manifest of files, whose folder comes first on `sys.path`."),
+        required("function", source(), "A pickle of a callable that takes one argument."),
+        required("items", source(), "The pickled argument of each call, after an index."),
+        with_default(
+            "batch_size",
+            Type::Integer(1..=BATCH_SIZE_MAX),
+            1,
+            "How many consecutive items make up one task. Its calls run one by one.",
+        ),
+        with_default(
+            "objects",
+            list(Type::Blob, 0..=OBJECTS_MAX),
+            json!([]),
+            "Pickles of large objects. Other pickles refer to one by a persistent ID, which is its digest.",
+        ),
+        optional("name", name(), "The function's name, for display."),
+    ];
+    Kind {
+        name: super::KIND,
+        summary: "Calls a Python function once for each item, on warm workers in a sandbox. `hub.map` and `hub.submit` of the `forge_hub` package build this spec.",
+        fields: own.into_iter().chain(settings()).collect(),
+        variants: vec![],
+        // `abs` of -3.
+        example: json!({
+            "python": "3.12",
+            "function": {"base64": "Y2J1aWx0aW5zCmFicwou"},
+            "items": {"base64": "AQAAAAAAAAAAAAAAAAAAAAUAAAAAAAAASS0zCi4="},
+            "name": "abs",
+        }),
+    }
+}

@@ -1,0 +1,65 @@
+//! What an agent gets for each task.
+
+use super::items;
+use super::spec::Spec;
+use crate::encoding;
+use alloc::format;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::Digest;
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_projections::adapter::{Blobs, Fault};
+use serde::{Deserialize, Serialize};
+
+/// The payload of a shard.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Payload {
+    pub task: u32,
+    /// The number of items in the whole job.
+    pub items: u32,
+    /// The digest of the canonical spec. It is the same for all tasks of a job, so it can be the key of a cache.
+    pub spec: Digest,
+    /// The spec itself, unless the job is so large that it is the blob with that digest.
+    pub inline_spec: Option<Vec<u8>>,
+}
+
+/// One call of the function.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Call {
+    /// The number of the item, from 0.
+    pub item: u32,
+    /// Where the item's pickle is in [`Spec::items`]. It directly follows that of the previous item.
+    pub pickle: Range<u64>,
+}
+
+impl Payload {
+    pub fn encode(&self) -> Vec<u8> {
+        encoding::encode(self)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Payload> {
+        postcard::from_bytes(bytes).ok()
+    }
+
+    /// Reads the job's spec. Do that once per job.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `bad-payload`.
+    pub fn load_spec(&self, blobs: &dyn Blobs) -> Result<Spec, Fault> {
+        let spec = match &self.inline_spec {
+            Some(spec) => serde_json::from_slice(spec),
+            None => serde_json::from_slice(&blobs.whole(&self.spec, INLINE_BYTES_MAX as u64)?),
+        };
+        spec.map_err(|error| Fault::new("bad-payload", format!("invalid spec: {error}")))
+    }
+
+    /// Returns the calls of this task in order, of which there is at least one. It reads only their part of the index.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `bad-items`.
+    pub fn calls(&self, spec: &Spec, blobs: &dyn Blobs) -> Result<Vec<Call>, Fault> {
+        let batch = items::batch(self.task, spec.batch_size, self.items);
+        let pickles = items::ranges(&spec.items, batch.clone(), self.items, blobs)?;
+        Ok(batch.zip(pickles).map(|(item, pickle)| Call { item, pickle }).collect())
+    }
+}

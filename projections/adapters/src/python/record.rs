@@ -1,0 +1,62 @@
+//! The value of a task: one record for each of its calls, in order.
+//!
+//! A record is a [`Status`] byte, the length of its contents as a little-endian `u64`, and the contents. Agents write
+//! records and clients read them. The hub never looks inside.
+
+use crate::command::Outcome;
+use alloc::vec::Vec;
+use serde_json::json;
+
+/// The size of a record without its contents.
+pub const HEADER_BYTES: usize = 9;
+
+/// How a call ended, which determines what its record contains.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Status {
+    /// A pickle of the return value.
+    Returned = 0,
+    /// A pickle of the tuple `(type_name, message, traceback_text, pickled_exception_or_None)`.
+    Raised = 1,
+    /// A JSON object with the `cause` and the `detail` of any other failure.
+    Failed = 2,
+}
+
+/// Returns what precedes contents of this many bytes.
+pub fn header(status: Status, bytes: u64) -> [u8; HEADER_BYTES] {
+    let mut header = [status as u8; HEADER_BYTES];
+    header[1..].copy_from_slice(&bytes.to_le_bytes());
+    header
+}
+
+/// Returns a whole record.
+pub fn encode(status: Status, contents: &[u8]) -> Vec<u8> {
+    [&header(status, contents.len() as u64), contents].concat()
+}
+
+/// Returns the whole record of a call that has neither returned nor raised. `detail` is for people to read.
+pub fn failed(outcome: &Outcome, detail: &str) -> Vec<u8> {
+    let failure = json!({"cause": outcome.cause(), "detail": detail});
+    encode(Status::Failed, alloc::format!("{failure}").as_bytes())
+}
+
+/// Returns the records of a value, or `None` if it is malformed.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::python::record::{Status, decode, encode};
+///
+/// let value = [encode(Status::Returned, b"N."), encode(Status::Raised, b").")].concat();
+/// assert_eq!(decode(&value), Some(vec![(Status::Returned, &b"N."[..]), (Status::Raised, &b")."[..])]));
+/// assert_eq!(decode(&value[..value.len() - 1]), None);
+/// ```
+pub fn decode(mut value: &[u8]) -> Option<Vec<(Status, &[u8])>> {
+    let mut records = Vec::new();
+    while let Some((status, rest)) = value.split_first() {
+        let status = *[Status::Returned, Status::Raised, Status::Failed].get(usize::from(*status))?;
+        let (bytes, rest) = rest.split_first_chunk()?;
+        let (contents, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*bytes)).ok()?)?;
+        records.push((status, contents));
+        value = rest;
+    }
+    Some(records)
+}

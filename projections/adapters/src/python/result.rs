@@ -1,0 +1,33 @@
+//! The result document of a `python` job. It only counts: the results are the values of the tasks.
+
+use crate::command::result::CommandResult;
+use crate::fields::{Field, required};
+use crate::results::report::{Report, Summary};
+use crate::results::{Document, unsigned};
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PythonResult {
+    pub tasks: u64,
+}
+
+impl Document for PythonResult {
+    const KIND: &'static str = super::KIND;
+
+    fn fields() -> Vec<Field> {
+        let description = "Number of tasks, all of which succeeded. `GET /v1/jobs/{id}/values` has their values.";
+        vec![required("tasks", unsigned(), description)]
+    }
+
+    fn summary(&self) -> Summary {
+        CommandResult { tasks: self.tasks }.summary()
+    }
+
+    fn report(&self, spec: &Value, metadata: &Metadata) -> Report {
+        CommandResult { tasks: self.tasks }.report(spec, metadata)
+    }
+}
