@@ -1,0 +1,69 @@
+"""Finds and runs the `forge` program, which is installed with this package."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+import warnings
+from collections.abc import Sequence
+
+from . import errors
+from ._context import VARIABLES
+from ._transport import Transport
+
+#: The HTTP status that corresponds to each exit code of the program.
+_STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
+
+
+def find() -> str:
+    """Return the path of the program: $FORGE, or else the one next to the interpreter, or else that on the PATH."""
+    if given := os.environ.get("FORGE"):
+        if found := shutil.which(given):
+            return os.path.abspath(found)
+        raise errors.ForgeError(f"FORGE is set to `{given}`, which is not an executable file")
+    scripts = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))]
+    if found := shutil.which("forge", path=os.pathsep.join([*scripts, *os.get_exec_path()])):
+        return os.path.abspath(found)
+    raise errors.ForgeError("the `forge` program was not found", fixes=["install the wheel, or set FORGE to its path"])
+
+
+def environment(config: str) -> dict[str, str]:
+    """Return an environment in which the program neither uses nor changes the user's contexts."""
+    return {name: value for name, value in os.environ.items() if name not in VARIABLES} | {"FORGE_CONFIG_DIR": config}
+
+
+def run(transport: Transport, arguments: Sequence[str]) -> str:
+    """Run a command against the client's cluster with ``-o json``, and return its stdout.
+
+    Its error is raised, and its warnings are passed on.
+    """
+    if transport.closed:
+        raise errors.ForgeError("the client is closed", "closed")
+    context = transport.context
+    urls = ",".join(dict.fromkeys((transport.url, *transport.urls)))
+    # Other users can read a process's arguments, but not its environment.
+    access = {"FORGE_URL": urls, "FORGE_KEY": context.key or "", "FORGE_CA": context.ca or ""}
+    with tempfile.TemporaryDirectory(prefix="forge-") as config:
+        process = subprocess.run(
+            [find(), *arguments],
+            env=environment(config) | access,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+        )
+    lines = process.stderr.splitlines()
+    if process.returncode != 0:
+        try:
+            problem = dict(json.loads(lines[-1]))
+        except (IndexError, TypeError, ValueError):
+            problem = {"detail": process.stderr.strip() or f"`forge` exited with code {process.returncode}"}
+        raise errors.from_problem(_STATUS_BY_EXIT_CODE.get(process.returncode, 500), problem)
+    for line in lines:
+        if line.startswith("warning: "):
+            warnings.warn(line.removeprefix("warning: "), errors.ForgeWarning, stacklevel=4)
+    return process.stdout

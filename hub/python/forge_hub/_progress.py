@@ -1,0 +1,164 @@
+"""Progress bars for terminals and notebooks, and the bookkeeping of a wait for a job."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any, TextIO
+
+from ._display import html
+
+#: Work that takes less than this shows no bar.
+DELAY_SECONDS = 0.5
+REFRESH_SECONDS = 0.2
+#: The length of a long poll when there is no bar to refresh.
+POLL_SECONDS = 10.0
+#: Reasons for waiting that do not go away unless somebody acts.
+_STUCK = ("waiting-for-credits", "no-agents", "no-matching-agent", "all-agents-lost", "all-agents-draining", "paused")
+
+_log = logging.getLogger("forge_hub")
+
+
+def _in_notebook() -> bool:
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+class Bar:
+    """A progress bar, as a context manager.
+
+    By default it appears after `DELAY_SECONDS`, in the main thread of a terminal or a notebook. With `enabled`, it
+    appears at once and anywhere, or never. Notebooks get plain HTML, which needs no widgets.
+    """
+
+    def __init__(self, title: str, *, unit: str = "", enabled: bool | None = None) -> None:
+        self.title = title
+        #: What is counted, in the singular, or "B" for bytes.
+        self.unit = unit
+        self._due = time.monotonic() + (0 if enabled else DELAY_SECONDS)
+        if enabled is None:
+            watched = _in_notebook() or (sys.stderr is not None and sys.stderr.isatty())
+            enabled = watched and threading.current_thread() is threading.main_thread()
+        self.enabled = enabled
+        self._state = (0, 0, "")
+        self._terminal: Any = None
+        self._notebook: Any = None
+
+    def __enter__(self) -> Bar:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def show(self, done: int, total: int, note: str = "") -> None:
+        """Record the progress, and draw it if a refresh is due. `total` is 0 while it is unknown."""
+        self._state = (done, total, note)
+        if self.enabled and time.monotonic() >= self._due:
+            self._due = time.monotonic() + REFRESH_SECONDS / 2
+            self._draw()
+
+    def write(self, line: str, file: TextIO | None = None) -> None:
+        """Print a line, by default to stdout, without garbling the bar."""
+        if self._terminal is not None:
+            self._terminal.write(line, file=file)
+        else:
+            print(line, file=file, flush=True)
+
+    def close(self) -> None:
+        """Draw the final state, if the bar has appeared."""
+        if self._terminal is not None or self._notebook is not None:
+            self._draw()
+        if self._terminal is not None:
+            self._terminal.close()
+        self._terminal = self._notebook = None
+
+    def _draw(self) -> None:
+        done, total, note = self._state
+        if _in_notebook():
+            count = f"{done / 1e6:,.0f}/{total / 1e6:,.0f} MB" if self.unit == "B" else f"{done:,}/{total:,}"
+            count = f"{done}%" if self.unit == "%" else count if total else ""
+            value = f' value="{done}" max="{total}"' if total else ""
+            bar = f'<progress{value} style="width:20em;vertical-align:middle"></progress>'
+            bundle = {
+                "text/html": f"<div>{html(self.title)} {bar} {count} {html(note)}</div>",
+                "text/plain": f"{self.title}: {count} {note}",
+            }
+            if self._notebook is None:
+                display: Any = sys.modules["IPython.display"]
+                self._notebook = display.display(bundle, raw=True, display_id=True)
+            else:
+                self._notebook.update(bundle, raw=True)
+            return
+        if self._terminal is None:
+            from tqdm import tqdm
+
+            self._terminal = tqdm(
+                desc=self.title,
+                initial=done,
+                total=total or None,
+                unit=self.unit,
+                unit_scale=self.unit == "B",
+                bar_format="{l_bar}{bar}| [{elapsed}<{remaining}{postfix}]" if self.unit == "%" else None,
+                dynamic_ncols=True,
+            )
+        self._terminal.total, self._terminal.n = total or None, done
+        self._terminal.set_postfix_str(note)
+
+
+class Watch:
+    """One wait for a job, as a context manager: its timeout, its progress bar, and what Ctrl-C prints."""
+
+    def __init__(self, job_id: str, timeout: float | None, progress: bool | None) -> None:
+        self.job_id = job_id
+        self.bar = Bar(job_id, enabled=progress)
+        #: On the clock of `time.monotonic`.
+        self.deadline = None if timeout is None else time.monotonic() + timeout
+        self._timeout = timeout
+        self._polled = False
+        self._reported: set[str] = set()
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.bar.close()
+        if kind is not None and issubclass(kind, KeyboardInterrupt):
+            job = f'hub.job("{self.job_id}")'
+            print(
+                f"Detached from job {self.job_id}, which keeps running.\n"
+                f"  Wait again: {job}.result()\n  Cancel it:  {job}.cancel()",
+                file=sys.stderr,
+            )
+
+    def next_wait(self) -> float:
+        """Return how many seconds the next long poll may take. Raises `TimeoutError`, but never the first time."""
+        wait = REFRESH_SECONDS if self.bar.enabled else POLL_SECONDS
+        if self.deadline is not None:
+            wait = min(wait, self.deadline - time.monotonic())
+            if wait <= 0 and self._polled:
+                raise TimeoutError(f"job {self.job_id} did not finish within {self._timeout:g} s; it keeps running")
+        self._polled = True
+        return max(wait, 0)
+
+    def note(self, status: Mapping[str, Any]) -> str:
+        """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
+        reason, tasks = status.get("waiting_reason"), status.get("tasks")
+        if reason and reason["code"] in _STUCK and not self.bar.enabled and reason["code"] not in self._reported:
+            self._reported.add(reason["code"])
+            _log.warning("Job %s is waiting: %s", self.job_id, reason["text"])
+        if reason and not status["progress"]["running"]:
+            return str(reason["text"])
+        counts = [f"{tasks[state]:,} {state}" for state in ("running", "failed") if tasks and tasks[state]]
+        return ", ".join(counts) or str(status["state"])
+
+    def show(self, status: Mapping[str, Any]) -> None:
+        """Show the progress of a job, given its REST representation."""
+        if tasks := status.get("tasks"):
+            self.bar.unit = "task"
+            self.bar.show(tasks["succeeded"] + tasks["failed"], tasks["total"], self.note(status))
+        else:
+            self.bar.unit = "%"
+            self.bar.show(status["progress"]["percent"], 100, self.note(status))

@@ -1,0 +1,163 @@
+"""Jobs that consist of tasks, each with its own row, logs and files."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import quote
+
+from . import _blobs, _display
+from ._job import Job
+from ._transport import Transport
+from .errors import JobError, JobFailedError
+
+if TYPE_CHECKING:
+    import pandas
+
+T = TypeVar("T")
+
+#: How much of a failed task's stderr, and how many causes of failure, an exception quotes.
+STDERR_BYTES_MAX = 2000
+CAUSES_MAX = 5
+#: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
+_NUMBER = re.compile(r"-?(0|[1-9]\d{0,14})(\.\d+)?([eE][-+]?\d{1,2})?")
+
+
+@dataclass(frozen=True)
+class Task:
+    """One task of a job.
+
+    Attributes
+    ----------
+    task : int
+        Its number, from 0.
+    state : str
+        ``queued``, ``running``, ``succeeded``, ``failed`` or ``cancelled``.
+    params : dict of str to str
+        Its parameters.
+    fields : dict
+        The JSON object in the last line of its stdout, if there is one.
+    cause, detail : str or None
+        Why it failed, as a code such as ``timeout`` and as a sentence.
+    outputs : list of str
+        The paths of its output files, for `read`.
+    """
+
+    task: int
+    state: str
+    params: dict[str, str]
+    fields: dict[str, Any]
+    cause: str | None = field(repr=False)
+    detail: str | None = field(repr=False)
+    exit_code: int | None = field(repr=False)
+    signal: int | None = field(repr=False)
+    duration_ms: int | None = field(repr=False)
+    cpu_ms: int | None = field(repr=False)
+    peak_memory_bytes: int | None = field(repr=False)
+    agent: str | None = field(repr=False)
+    outputs: list[str] = field(repr=False)
+    _job: TaskJob[Any] = field(repr=False, compare=False)
+
+    def log(self, stream: Literal["stdout", "stderr"] = "stdout") -> str:
+        """Return what the task has printed so far."""
+        return self._job.log(self.task, stream)
+
+    def read(self, path: str) -> bytes:
+        """Return the contents of one of its output files."""
+        url = f"{self._job._path}/tasks/{self.task}/files/{quote(path)}"
+        return _blobs.read(self._job._transport, url).getvalue()
+
+
+_COLUMNS = ("state", "cause", "detail", "exit_code", "signal", "duration_ms", "cpu_ms", "peak_memory_bytes", "agent")
+
+
+def _row(task: Task) -> dict[str, Any]:
+    """Flatten a task. A parameter or field whose name is taken becomes ``params.NAME`` or ``fields.NAME``."""
+    row: dict[str, Any] = {"task": task.task}
+    for source, values in (("params", task.params), ("fields", task.fields)):
+        for name, value in values.items():
+            row[f"{source}.{name}" if name in row or name in _COLUMNS else name] = value
+    return row | {name: getattr(task, name) for name in _COLUMNS}
+
+
+class TaskTable(list[Task]):
+    """A list of tasks that displays as a table."""
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """Return one row for each task, with its parameters, fields, state and measurements.
+
+        A parameter whose values are all numbers becomes a numeric column, unless one has leading zeros.
+        """
+        import pandas
+
+        if not self:
+            return pandas.DataFrame(columns=["task", *_COLUMNS]).set_index("task")
+        frame = pandas.DataFrame([_row(task) for task in self]).set_index("task")
+        for name in frame.columns[: len(self[0].params)]:
+            if all(_NUMBER.fullmatch(str(value)) for value in frame[name]):
+                frame[name] = [
+                    int(text) if text.lstrip("-").isdigit() else float(text) for text in map(str, frame[name])
+                ]
+        return frame[[*(name for name in frame.columns if name not in _COLUMNS), *_COLUMNS]]
+
+    def _repr_html_(self) -> str:
+        brief = dict.fromkeys(("cause", "exit_code", "signal", "cpu_ms", "peak_memory_bytes"))
+        rows = [_row(task) | brief | {"state": _display.badge(task.state)} for task in self[: _display.ROWS_MAX]]
+        return _display.table(rows, len(self))
+
+
+class TaskJob(Job[T]):
+    """A job that runs your own program or function."""
+
+    def tasks(self, state: str | None = None) -> TaskTable:
+        """Return the tasks, or only those in one state, without waiting. This works after a failure too."""
+        rows = self._transport.items(f"{self._path}/tasks", {"state": state})
+        return TaskTable(self._task(row) for row in rows)
+
+    def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout") -> str:
+        """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
+        return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream)
+
+    def _task(self, row: Mapping[str, Any]) -> Task:
+        plain = {name: row.get(name) for name in ("task", "params", "fields", *_COLUMNS)}
+        values: dict[str, Any] = plain | {"outputs": [output["path"] for output in row["outputs"]]}
+        return Task(**values, _job=self)
+
+    def _retry_request(self) -> dict[str, Any]:
+        return {"failed_only": True}
+
+    def _error(self) -> JobError:
+        error = super()._error()
+        if not isinstance(error, JobFailedError) or not (self._status.get("tasks") or {}).get("failed"):
+            return error
+        groups = self._transport.json("GET", f"{self._path}/tasks/summary")["failures"]
+        lines = [error.detail]
+        for group in groups[:CAUSES_MAX]:
+            more = f" and {group['count'] - 1:,} more" if group["count"] > 1 else ""
+            lines.append(f"  task {group['tasks'][0]}{more}: {group['detail']}")
+        if groups:
+            first = groups[0]["tasks"][0]
+            written = self._transport.json("GET", f"{self._path}/tasks/{first}")["stderr_bytes"] or 0
+            start = max(0, written - STDERR_BYTES_MAX)
+            if tail := _read_log(self._transport, f"{self._path}/tasks/{first}/log", "stderr", start).strip():
+                lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
+        job = f'hub.job("{self.id}")'
+        fixes = [f"`{job}.tasks()` has all results, and `{job}.retry()` runs only the tasks that did not succeed"]
+        return JobFailedError("\n".join(lines), error.code, fixes, self.id)
+
+
+def _read_log(transport: Transport, path: str, stream: str, offset: int = 0) -> str:
+    text, attempt = bytearray(), None
+    while True:
+        chunk = transport.json("GET", path, query={"stream": stream, "offset": offset, "attempt": attempt})
+        if chunk["restarted"]:
+            text.clear()
+        if chunk["omitted_bytes"]:
+            text += f"\n[{chunk['omitted_bytes']:,} bytes omitted]\n".encode()
+        text += base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
+        offset, attempt = chunk["next_offset"], chunk["attempt"]
+        if offset >= chunk["written_bytes"] or not (chunk["data"] or chunk["omitted_bytes"]):
+            return text.decode(errors="replace")

@@ -1,0 +1,108 @@
+"""The exceptions that the client raises. Each carries the hub's explanation, and can be pickled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+
+class ForgeError(Exception):
+    """Base class of all errors.
+
+    Attributes
+    ----------
+    detail : str
+        What went wrong.
+    code : str or None
+        The hub's error code, such as ``unknown-field``. Branch on this, never on the text.
+    fixes : list of str
+        What would help.
+    problem : dict
+        The hub's complete response, if there was one. Its ``errors`` list each invalid field.
+    """
+
+    def __init__(self, detail: str, code: str | None = None, fixes: Iterable[str] = ()) -> None:
+        super().__init__(detail)
+        self.detail = detail
+        self.code = code
+        self.fixes = list(fixes)
+        self.problem: dict[str, Any] = {}
+
+    def __str__(self) -> str:
+        return "\n".join([self.detail, *(f"hint: {fix}" for fix in self.fixes)])
+
+
+class InvalidRequestError(ForgeError, ValueError):
+    """An argument was rejected, or no agent could ever run the job."""
+
+
+class AuthenticationError(ForgeError):
+    """The API key is missing, invalid or lacks a scope, or the hub's certificate is not trusted."""
+
+
+class NotFoundError(ForgeError):
+    """The job, task, blob or context does not exist, or no longer does."""
+
+
+class ConflictError(ForgeError):
+    """The request does not fit the current state, as when a quota is full or a job has not finished."""
+
+
+class UnavailableError(ForgeError):
+    """No node completed the request, although the client retried.
+
+    Attributes
+    ----------
+    outcome_unknown : bool
+        Whether the request may have been applied nevertheless.
+    """
+
+    outcome_unknown = False
+
+
+class JobError(ForgeError):
+    """A job ended without a result.
+
+    Attributes
+    ----------
+    job_id : str
+        The ID to pass to `Client.job`.
+    """
+
+    def __init__(self, detail: str, code: str | None = None, fixes: Iterable[str] = (), job_id: str = "") -> None:
+        super().__init__(detail, code, fixes)
+        self.job_id = job_id
+
+
+class JobFailedError(JobError):
+    """The job failed. The results of the tasks that succeeded are kept."""
+
+
+class JobCancelledError(JobError):
+    """The job was cancelled."""
+
+
+class ForgeWarning(UserWarning):
+    """A problem with the input that was worked around, or a caveat about a result."""
+
+
+_BY_STATUS: dict[int, type[ForgeError]] = {
+    **dict.fromkeys((400, 405, 413, 414, 415, 422), InvalidRequestError),
+    **dict.fromkeys((401, 403), AuthenticationError),
+    **dict.fromkeys((404, 410), NotFoundError),
+    **dict.fromkeys((409, 412), ConflictError),
+    **dict.fromkeys((429, 502, 503, 504), UnavailableError),
+}
+_TRANSIENT_CONFLICTS = ("idempotency-in-flight", "offset-mismatch")
+
+
+def from_problem(status: int, problem: Mapping[str, Any]) -> ForgeError:
+    """Return the exception for an error response with this HTTP status and RFC 9457 body."""
+    code = problem.get("code")
+    detail = str(problem.get("detail") or problem.get("title") or f"HTTP status {status}")
+    others = [field for field in problem.get("errors") or () if field["detail"] not in detail]
+    detail = "\n".join([detail, *(f"{field['pointer']}: {field['detail']}" for field in others)])
+    kind = UnavailableError if code in _TRANSIENT_CONFLICTS else _BY_STATUS.get(status, ForgeError)
+    error = kind(detail, code, problem.get("fix") or ())
+    error.problem = dict(problem)
+    return error

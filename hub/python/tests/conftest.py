@@ -1,0 +1,38 @@
+"""Fixtures for all tests. FORGE is the program to test."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+
+import pytest
+
+import forge_hub
+from forge_hub._context import VARIABLES
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_saved_contexts() -> Iterator[None]:
+    """Keep the tests away from the developer's own cluster."""
+    with tempfile.TemporaryDirectory() as config, pytest.MonkeyPatch.context() as patch:
+        for name in VARIABLES:
+            patch.delenv(name, raising=False)
+        patch.setenv("FORGE_CONFIG_DIR", config)
+        yield
+
+
+@pytest.fixture(scope="session")
+def hub() -> Iterator[forge_hub.LocalClient]:
+    """A hub with one agent of two cores, shared by all tests."""
+    with forge_hub.local(slots=2) as client:
+        yield client
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "full: a slow test, which runs only with FORGE_FULL=1")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("full") and os.environ.get("FORGE_FULL") != "1":
+        pytest.skip("set FORGE_FULL=1 to run slow tests")
