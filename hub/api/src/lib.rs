@@ -29,6 +29,7 @@ pub mod csv;
 pub mod dependency;
 pub mod diff;
 pub mod event;
+pub mod event_text;
 pub mod explain;
 pub mod fields;
 pub mod file;

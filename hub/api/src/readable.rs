@@ -116,6 +116,12 @@ pub fn value(value: &Value) -> String {
     }
 }
 
+/// Converts the first character to upper case.
+pub fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect()
+}
+
 /// Shell-quotes `word` if necessary.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);

@@ -4,9 +4,10 @@ use crate::body::{self, Body};
 use crate::client::Request;
 use crate::commands::{CommandResult, Session, job_output};
 use crate::fail::{Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
-use crate::output::{self, Column, Format, column, field, text};
+use crate::output::{self, Column, Format, column, field, join, text, wide};
 use eventsource_stream::Eventsource;
 use forge_api::event::CloudEvent;
+use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
 use futures::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -34,11 +35,17 @@ const TRUNCATED_CHARS: usize = 32;
 pub const EVENT_COLUMNS: &[Column<CloudEvent>] = &[
     field!("INDEX", id),
     field!("TIME", time),
-    column("TYPE", |event| event.name().into()),
+    wide(column("TYPE", |event| event.name().into())),
     field!("SUBJECT", subject),
-    field!("API KEY", authid),
-    column("DATA", |event| shortened(&event.data).to_string()),
+    wide(field!("API KEY", authid)),
+    column("DESCRIPTION", sentence),
+    wide(column("DATA", |event| shortened(&event.data).to_string())),
 ];
+
+/// Describes an event as the dashboard does.
+fn sentence(event: &CloudEvent) -> String {
+    describe(event) + &join(&event.authid, "", |key| format!(" (by API key {key})"))
+}
 
 /// Truncates long opaque strings, such as hex-encoded documents.
 fn shortened(data: &Value) -> Value {
@@ -58,13 +65,16 @@ fn shortened(data: &Value) -> Value {
 /// Prints an event as one line.
 pub fn print_event(format: Format, event: &Body<CloudEvent>) {
     let CloudEvent { id, time, subject, data, .. } = &**event;
-    match format {
-        Format::Json | Format::Ndjson => output::json(event),
-        Format::Id => output::out(&format!("{id}\n")),
-        Format::Table | Format::Wide | Format::Csv => {
-            output::out(&format!("{id:>8}  {time}  {:<22} {:<10} {}\n", event.name(), text(subject), shortened(data)));
+    let (name, subject) = (event.name(), text(subject));
+    let line = match format {
+        Format::Json | Format::Ndjson => return output::json(event),
+        Format::Id => id.clone(),
+        Format::Table => format!("{id:>7}  {time}  {subject:<8} {}", sentence(event)),
+        Format::Wide | Format::Csv => {
+            format!("{id:>7}  {time}  {name:<22} {subject:<8} {}  {}", sentence(event), shortened(data))
         }
-    }
+    };
+    output::out(&format!("{}\n", output::escaped_line(&line)));
 }
 
 /// Waits until a job finishes or the command times out, then prints the job. The exit code reflects its state.

@@ -6,6 +6,8 @@ use forge_api::readable::{about, counted, grouped};
 use forge_event::Scope;
 use maud::{Markup, Render, html};
 
+pub use forge_api::readable::capitalize;
+
 /// Placeholder for a missing value.
 pub const MISSING: &str = "–";
 
@@ -26,11 +28,6 @@ pub fn status(name: &str) -> Markup {
 /// Turns a name from the API into a label: `credits_spent` becomes `Credits spent`.
 pub fn label(name: &str) -> String {
     capitalize(&name.replace(['_', '-'], " "))
-}
-
-pub fn capitalize(text: &str) -> String {
-    let mut chars = text.chars();
-    chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect()
 }
 
 /// Renders a message from the API as a sentence: capitalized, with a final period.

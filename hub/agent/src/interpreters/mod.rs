@@ -29,7 +29,12 @@ impl Interpreters {
     ///
     /// # Errors
     /// Fails with `python-not-found` or `environment-failed`, or if `host` cancels the wait for a build.
-    pub fn get(&self, version: &str, _packages: Option<&[String]>, _host: &mut dyn Host) -> Result<Arc<Interpreter>, Stop> {
+    pub fn get(
+        &self,
+        version: &str,
+        _packages: Option<&[String]>,
+        _host: &mut dyn Host,
+    ) -> Result<Arc<Interpreter>, Stop> {
         Err(Stop::failed("python-not-found", format!("this agent does not have Python {version}")))
     }
 }

@@ -34,6 +34,10 @@ pub enum ExportFormat {
 #[derive(Subcommand)]
 pub enum Verb {
     /// Show recent events and follow the log
+    #[command(after_help = "Examples:
+  forge log tail --subject j1842
+  forge log tail --type 'job.*,agent.lost'
+  forge log tail -n 100 --no-follow -o wide    with the type and the data of each event")]
     Tail {
         /// Start after this event index
         #[arg(long)]

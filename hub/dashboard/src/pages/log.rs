@@ -9,6 +9,7 @@ use crate::session::Session;
 use axum::extract::Query;
 use forge_api::cluster::{Cluster, Pruning};
 use forge_api::event::CloudEvent;
+use forge_api::event_text::describe;
 use forge_api::page;
 use forge_api::readable::grouped;
 use forge_event::{JobId, Scope};
@@ -151,7 +152,7 @@ fn row(session: &Session, event: &CloudEvent) -> Markup {
             td { @if let Some(subject) = &event.subject { (id_link(session, subject)) } }
             td class="wrap" {
                 details {
-                    summary { (events::describe(event)) }
+                    summary { (describe(event)) }
                     pre tabindex="0" { (serde_json::to_string_pretty(&event.data).unwrap_or_default()) }
                 }
                 (events::api_key(event))

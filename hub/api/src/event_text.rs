@@ -1,0 +1,218 @@
+//! Events as sentences, for the dashboard and `forge log tail`.
+
+use crate::event::{CloudEvent, EventData};
+use crate::readable::{capitalize, counted, credits, grouped, value};
+use forge_event::{AbandonReason, Role, Runs, ShardReportedFailed as Failed, TrustReason};
+use serde_json::Value;
+
+/// Describes an event in one line. If its type says it all, the description is the type: `Key revoked`.
+pub fn describe(event: &CloudEvent) -> String {
+    event.payload().and_then(details).unwrap_or_else(|| capitalize(&event.name().replace(['.', '_'], " ")))
+}
+
+fn details(data: EventData) -> Option<String> {
+    use EventData::*;
+    Some(match data {
+        JobSubmitted { kind, pending: Some(pending), .. } => {
+            format!("Job submitted ({kind}) to retry {}", counted(pending.count(), "task"))
+        }
+        JobSubmitted { kind, after, .. } if !after.is_empty() => {
+            format!("Job submitted ({kind}) to run after {}", counted(after.len() as u64, "other job"))
+        }
+        JobInputsListed { digests, .. } => format!("{} recorded", counted(digests.len() as u64, "input file")),
+        JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
+        JobAdmitted { reserved, .. } => format!("Admitted; {} credits reserved", credits(&reserved)),
+        JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
+        JobCancelled { reason, .. } => with_reason("Job cancelled", reason),
+        JobRetired { job } => format!("Job {job} moved from memory to disk"),
+        JobChanged { changes, reason, .. } => {
+            let changes: Vec<String> = changes.iter().map(|(field, new)| change(field, new)).collect();
+            with_reason(&capitalize(&changes.join(", ")), reason)
+        }
+        StagePlanned { shards, .. } => format!("Stage planned with {}", counted(shards.count(), "shard")),
+        StagesCompared { changed: None, .. } => "Earlier stages recomputed with identical results".into(),
+        StagesCompared { .. } => "An earlier stage had wrong results; rerunning the later stages".into(),
+        EffectStarted { effect, node, .. } => format!("Started {effect} on {node}"),
+
+        ShardAssigned { shards, agent, role: Role::SpotCheck | Role::Anchor, .. } => {
+            format!("{} assigned to {agent} as a spot check", shard_list(&shards))
+        }
+        ShardAssigned { shards, agent, .. } => format!("{} assigned to {agent}", shard_list(&shards)),
+        ShardRequeued { shards, reason, .. } => format!("{} requeued: {}", shard_list(&shards), reason.name()),
+        ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
+        AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
+        AgentReadmitted { agent } => format!("Agent {agent} readmitted to the job"),
+        ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
+        ShardReportedFailed { shards, agent, code, .. } if code == Failed::NOT_STARTED_IN_TIME => {
+            format!("{} handed back by {agent}, which had no free core", shard_list(&shards))
+        }
+        ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),
+        ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),
+        ShardResumed { shard, agent, .. } => format!("Shard {shard} resumed from a checkpoint on {agent}"),
+        CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),
+        AttemptLogged { shard, agent, .. } => format!("Error output for shard {shard} received from {agent}"),
+        LeaseExpired { shards, agent, .. } => format!("{} timed out on {agent}", shard_list(&shards)),
+        LeaseRevoked { shards, agent, reason, .. } => {
+            format!("{} revoked from {agent}: {}", shard_list(&shards), reason.name())
+        }
+        ResultReceived { shards, agent, .. } => format!("{} received from {agent}", results(&shards)),
+        ResultAccepted { shards, agent, .. } => format!("{} accepted from {agent}", results(&shards)),
+        ResultRejected { shards, agent, code, .. } => {
+            format!("{} from {agent} rejected: {}", results(&shards), code.name())
+        }
+        ResultsSigned { upto, .. } => format!("Results signed up to position {}", grouped(upto)),
+        SpotCheckChosen { shards, agent, .. } => format!("{} from {agent} selected for a spot check", results(&shards)),
+        SpotCheckAbandoned { shards, reason, .. } => {
+            let reason = match reason {
+                AbandonReason::NoAgent => "no eligible agent",
+                AbandonReason::Unanswered => "no agent returned a result",
+            };
+            format!("{} skipped: {reason}", counted(shards.count(), "spot check"))
+        }
+
+        CreditsIssued { amount, reference, .. } => {
+            with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
+        }
+        CreditsRevoked { amount, reference, .. } => {
+            with_reason(&format!("{} credits revoked", credits(&amount)), Some(reference))
+        }
+        CreditHeld { amount, .. } => format!("{} credits reserved", credits(&amount)),
+        CreditAccrued { charge, count, purpose: forge_event::Purpose::Result, .. } => {
+            format!("{} credits charged for {}", credits(&charge), counted(count, "result"))
+        }
+        CreditAccrued { payout, count, .. } => {
+            format!("{} credits paid from the verification budget for {}", credits(&payout), counted(count, "result"))
+        }
+        CreditShared { amount, agent, .. } => {
+            format!("{} credits shared by {agent} with the agent that recomputed its work", credits(&amount))
+        }
+        CreditReleased { amount, .. } => format!("{} unused credits released", credits(&amount)),
+        CreditRefunded { amount, .. } => format!("{} credits refunded for rerun stages", credits(&amount)),
+        CreditPosted { amount, agent, .. } => format!("{} credits earned by {agent} became payable", credits(&amount)),
+        CreditForfeited { amount, agent, .. } => format!("{} credits forfeited by {agent}", credits(&amount)),
+        CreditVoided { .. } => "Payment voided: the result was not signed in time".into(),
+        PayoutRequested { amount, .. } => format!("Payout of {} credits requested", credits(&amount)),
+        PayoutConfirmed { amount, reference, .. } => {
+            format!("Payout of {} credits paid: {reference}", credits(&amount))
+        }
+        PayoutReturned { reason, .. } => format!("Payout returned: {reason}"),
+
+        LeaderStarted { node, term, .. } => format!("Node {node} elected leader for term {term}"),
+        NodeAdmitted { node, .. } => format!("Node {node} joined the cluster"),
+        NodeMoved { node, .. } => format!("Node {node} changed its address"),
+        NodeRemoved { node, .. } => format!("Node {node} removed from the cluster"),
+        NodeLost { node, .. } => format!("Node {node} stopped responding"),
+        ClusterRecovered { node, wall, incarnation } => {
+            format!("Cluster recovered from {node} at {wall}; the log continues at event {incarnation}")
+        }
+        SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
+        LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
+        StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
+        ProjectConsentSet { provider, is_allowed: true } => format!("Provider {provider} allowed to run commands"),
+        ProjectConsentSet { provider, .. } => format!("Provider {provider} no longer allowed to run commands"),
+        ProjectCreated { name, .. } => format!("Project “{name}” created"),
+        ProjectChanged { name, weight } => {
+            let changes =
+                [name.map(|name| format!("renamed to “{name}”")), weight.map(|n| format!("weight set to {n}"))];
+            capitalize(&changes.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))?)
+        }
+        KeyCreated { label, .. } => format!("API key “{label}” created"),
+        ProviderCreated { name, .. } => format!("Provider “{name}” created"),
+        EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),
+
+        EnrolmentRevoked { enrolment } => format!("Enrolment token {enrolment} revoked"),
+        EnrolmentForgotten { enrolment } => format!("Enrolment token {enrolment} is no longer listed"),
+        ProviderSuspended { .. } => "Suspended: too many of its agents were proven wrong".into(),
+        AgentDraining { .. } => "Shutting down".into(),
+        AgentDrained { reason: Some(reason), .. } => format!("Drained: {reason}"),
+        AgentDrained { .. } => "Drained".into(),
+        AgentUndrained { .. } => "Drain lifted".into(),
+        AgentForgotten { .. } => "Forgotten after a long absence".into(),
+        AgentEnrolled { provider, .. } => format!("Enrolled with provider {provider}"),
+        AgentJoined { node, .. } => format!("Connected to {node}"),
+        AgentLost { reason, .. } => format!("Disconnected: {}", reason.name()),
+        LeasesRenewed { .. } => "Leases renewed".into(),
+        AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
+        AgentProvenWrong { shard, job, .. } => format!("Proven wrong on shard {job}.{shard}"),
+        AgentQuarantined { reason, .. } => format!("Quarantined: {}", trust_reason(reason)),
+        AgentReleased { to, reason, .. } => format!("Trust level raised to {}: {}", to.name(), trust_reason(reason)),
+        AgentRemoved { reason, .. } => format!("Removed: {}", trust_reason(reason)),
+        TrustLevelRequested { to, reason, .. } => format!("Operator set the trust level to {}: {reason}", to.name()),
+        VerificationChanged { settings, .. } => {
+            let settings: Vec<String> = settings.iter().map(|(key, value)| format!("{}={value}", key.name())).collect();
+            format!("Verification settings changed: {}", settings.join(", "))
+        }
+        _ => return None,
+    })
+}
+
+fn trust_reason(reason: TrustReason) -> &'static str {
+    match reason {
+        TrustReason::Requested => "requested by an operator",
+        TrustReason::Contradicted | TrustReason::Outvoted => "other agents returned a different result",
+        TrustReason::Refuted => "an anchor returned a different result",
+        TrustReason::ProvenWrong => "proven wrong",
+        TrustReason::Provider | TrustReason::Suspended => "other agents of its provider were proven wrong",
+        TrustReason::Verified => "its results passed spot checks",
+        TrustReason::Failing => "repeated failures",
+    }
+}
+
+fn with_reason(text: &str, reason: Option<String>) -> String {
+    reason.filter(|reason| !reason.is_empty()).map_or_else(|| text.into(), |reason| format!("{text}: “{reason}”"))
+}
+
+/// Describes one changed field of a job.
+fn change(field: &str, new: &Value) -> String {
+    let name = field.trim_start_matches("limits.").replace(['.', '_'], " ");
+    match (field, new) {
+        ("paused", Value::Bool(true)) => "paused".into(),
+        ("paused", _) => "resumed".into(),
+        (_, Value::Null) => format!("{name} removed"),
+        (_, new) => format!("{name} set to {}", value(new)),
+    }
+}
+
+/// Names a single shard by its index, and several by their count.
+fn shard_list(shards: &Runs) -> String {
+    match (shards.count(), shards.iter().next()) {
+        (1, Some(shard)) => format!("Shard {shard}"),
+        (count, _) => counted(count, "shard"),
+    }
+}
+
+fn results(shards: &Runs) -> String {
+    counted(shards.count(), "result")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn described(name: &str, data: Value) -> String {
+        let event = json!({"specversion": "1.0", "id": "7", "source": "", "type": format!("hub.forge.{name}.v1"),
+            "time": "", "datacontenttype": "application/json", "data": data});
+        describe(&serde_json::from_value(event).expect("valid event"))
+    }
+
+    #[test]
+    fn job_changes_are_described() {
+        let changed = |data| described("job.changed", data);
+        assert_eq!(changed(json!({"changes": {"paused": true}, "reason": "lunch"})), "Paused: “lunch”");
+        assert_eq!(changed(json!({"changes": {"priority": 7}})), "Priority set to 7");
+        assert_eq!(changed(json!({"changes": {"limits.deadline": null}})), "Deadline removed");
+    }
+
+    #[test]
+    fn single_shard_is_named_and_several_are_counted() {
+        let expired = |shards| described("lease.expired", json!({"agent": "a5", "attempt": 1, "shards": shards}));
+        assert_eq!(expired(json!([[7, 7]])), "Shard 7 timed out on a5");
+        assert_eq!(expired(json!([[0, 3], [6, 7]])), "6 shards timed out on a5");
+    }
+
+    #[test]
+    fn event_without_details_is_described_by_its_type() {
+        assert_eq!(described("key.revoked", json!({"key": "k9"})), "Key revoked");
+    }
+}
