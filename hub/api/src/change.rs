@@ -71,7 +71,7 @@ request! {
         /// How long each task may run. Only for a job with tasks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time_limit: Option<String> = optional(formats::duration()),
-        /// The digest of a manifest of input files, in place of the original's. Only for a job with tasks.
+        /// The digest of a manifest of input files, in place of the original's. Only for a command.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         inputs: Option<String> = optional(Type::Blob),
         /// Run only the tasks that did not succeed. The new job also has the rows and files of those that did.

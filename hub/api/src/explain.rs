@@ -75,7 +75,7 @@ pub struct Cost {
     /// What the total cannot exceed. For an active job with several stages, this is its `limits.max_credits`, or null
     /// if it has none: each stage is planned and priced from the results of the one before.
     pub max: Option<String>,
-    /// Whether the cost depends on the running time, as for a command. While such a job is active, `planned` is what it
+    /// Whether the cost depends on the running time, as for tasks. While such a job is active, `planned` is what it
     /// has spent and reserved, and `max` is its `limits.max_credits`. For a task, both are the most that an attempt costs.
     pub metered: bool,
 }

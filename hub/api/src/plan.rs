@@ -28,7 +28,7 @@ named! {
         Measured = "measured",
         /// The job kind's cost model alone.
         Model = "model",
-        /// The job's time limit, which is only an upper bound. The hub cannot estimate a command.
+        /// The job's time limit, which is only an upper bound. The hub cannot estimate a task.
         TimeLimit = "time-limit",
     }
 }

@@ -82,7 +82,7 @@ request! {
         cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
         /// GPUs per shard, as `MODEL` or `MODEL:COUNT:MEMORY` with the memory per GPU. The model `any` matches all.
         gpu: Option<String> = optional(gpus()),
-        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher. For a command,
+        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher. For a task,
         /// this is also each task's limit, and defaults to 1 GiB.
         mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Scratch space to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.

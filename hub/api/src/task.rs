@@ -84,7 +84,9 @@ pub struct TaskOutput {
     pub executable: bool,
 }
 
-/// One run of a command with one combination of parameters, or a batch of calls of a Python function. Measurements are null until the program has finished.
+/// One run of a command with one combination of parameters, or a batch of calls of a Python function.
+///
+/// Measurements are null until the program has finished.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
@@ -135,12 +137,7 @@ impl Task {
             let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
             let saved_paths = tasks.saved_paths(number, &values, &result.outputs);
             task.value_bytes = result.value.as_ref().map(TaskValue::bytes);
-            task.exit_code = match result.outcome {
-                // A function that has returned has not exited.
-                Outcome::Exited(0) if result.value.is_some() => None,
-                Outcome::Exited(code) => Some(code),
-                _ => None,
-            };
+            task.exit_code = result.exit_code();
             task.fields = result.parsed_fields();
             (task.duration_ms, task.cpu_ms) = (Some(result.duration_ms), Some(result.cpu_ms));
             task.peak_memory_bytes = result.sampled_memory_bytes();
@@ -298,3 +295,33 @@ pub const SORT_COLUMNS: [&str; 13] = [
     "stdout_bytes",
     "stderr_bytes",
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_event::{AgentId, EventIndex, JobId, Timestamp};
+
+    /// Agents write the name of a cause into the record of a failed call.
+    #[test]
+    fn outcomes_name_their_causes_as_the_api_does() {
+        use Outcome::*;
+        let name = String::new;
+        let of_programs = [Exited(1), Signalled(9), Timeout, OutOfMemory, OutOfDisk];
+        let others = [MissingOutput(name()), UnsafeOutput(name()), TooManyOutputs, Raised(name()), NoReturn];
+        for outcome in of_programs.into_iter().chain(others) {
+            let result = TaskResult { outcome, ..TaskResult::default() };
+            let row = TaskRow {
+                job: JobId(1),
+                task: 0,
+                sequence: 1,
+                recorded: EventIndex(2),
+                at: Timestamp(0),
+                agent: AgentId(3),
+                attempt: 1,
+                has_succeeded: false,
+                outcome: RowOutcome::Result(result.encode().into()),
+            };
+            assert_eq!(TaskFailure::of(&row).map(|failure| failure.cause.name()), Some(result.outcome.cause()));
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! The tasks of a command job as CSV, which is the same from the CLI and from the dashboard.
+//! The tasks of a job as CSV, which is the same from the CLI and from the dashboard.
 //!
 //! The columns are the task's number, its parameters, its outcome, its fields and its measurements. The built-in ones
 //! have the names and units of the REST API.

@@ -53,7 +53,10 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
         let may_be_empty = |(_, field): &(&str, &Field)| {
             field.name == key && matches!(&field.value, Type::List(_, count) if count.contains(&0))
         };
+        let is_text = |(_, field): &(&str, &Field)| field.name == key && matches!(field.value, Type::Formatted(_));
         let mut value = match parsed {
+            // The version 3.10 is not the number 3.1.
+            Value::Number(_) if fields.iter().any(is_text) => text.into(),
             _ if text == "none" && fields.iter().any(may_be_empty) => Value::Array(Vec::new()),
             // The comma in a formula such as `max(z0, 0)` is not a list separator.
             _ if path.last() == Some(&"expression") => text.into(),

@@ -22,6 +22,11 @@ pub struct FormField {
     pub is_prominent: bool,
 }
 
+/// Returns whether the form is offered for a kind. Nobody can type the pickles of a Python job.
+pub fn is_offered(kind: &str) -> bool {
+    kind != forge_adapters::python::KIND
+}
+
 /// Returns the kind called `name`, or the default kind.
 pub fn kind(name: &str) -> &'static Kind {
     KINDS.iter().find(|kind| kind.name == name).unwrap_or(&KINDS[0])

@@ -5,7 +5,9 @@
 use forge_adapters::fields::{Field, Presence, Type};
 use forge_adapters::results::report::{Content, Report};
 use forge_adapters::results::{Document, File, Float};
-use forge_adapters::{blas, cat_model, climate_pca, command, descriptions, ffmpeg, monte_carlo, null, result_format};
+use forge_adapters::{
+    blas, cat_model, climate_pca, command, descriptions, ffmpeg, monte_carlo, null, python, result_format,
+};
 use serde_json::{Value, json};
 
 fn float(value: f64) -> Value {
@@ -136,6 +138,12 @@ fn ffmpeg_previews_only_what_browsers_can_play() {
 fn command_reports_its_tasks() {
     let report = report::<command::result::CommandResult>(json!({"tasks": 1200}), Value::Null, Value::Null);
     assert_eq!(report.summary.to_string(), "1,200 tasks");
+}
+
+#[test]
+fn python_reports_its_tasks() {
+    let report = report::<python::result::PythonResult>(json!({"tasks": 1}), Value::Null, Value::Null);
+    assert_eq!(report.summary.to_string(), "1 task");
 }
 
 #[test]

@@ -149,8 +149,11 @@ impl Explainer<'_> {
         let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
-        let lacks_consent = funnel.lacks_consent && funnel.stop == Some(Reason::NoMatchingAgent);
-        let obstacle = lacks_consent.then(|| Obstacle::find(self, &demand, self.agents.connected())).flatten();
+        let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
+        let obstacle = is_unmatched.then(|| Obstacle::find(self, &demand, self.agents.connected())).flatten();
+        let versions = obstacle.as_ref().and_then(|obstacle| obstacle.other_versions.as_ref());
+        let available = versions.map(|versions| format!(" (available: {versions})")).unwrap_or_default();
+        let obstacle = obstacle.filter(|_| funnel.lacks_consent);
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => {
                 (Reason::NoAgents, "No agents are enrolled; run `forge agents invite` to add one".to_string())
@@ -160,7 +163,7 @@ impl Explainer<'_> {
                 Some(obstacle) => {
                     (Reason::NoMatchingAgent, format!("No connected agent may run it: {}", obstacle.detail))
                 }
-                None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}")),
+                None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}{available}")),
             },
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |r| r.avoids_until());

@@ -43,7 +43,8 @@ impl Explainer<'_> {
                 relax(format!("add {region} to requirements.regions"), &|r| r.regions.push(region.clone()));
             }
         }
-        for software in &required.software {
+        // A client's own code does not run without the software that it needs, such as its interpreter.
+        for software in required.software.iter().filter(|_| demand.consent.is_none()) {
             relax(format!("remove {software} from requirements.software"), &|r| r.software.retain(|s| s != software));
         }
         let tried = tries.into_iter().take(SUGGESTIONS_MAX).filter_map(|(change, relaxed)| {

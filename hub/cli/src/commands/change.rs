@@ -80,7 +80,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
 pub struct Retry {
     /// Job or sweep ID, name prefix, or `last`
     id: String,
-    /// Run only the tasks of a command that did not succeed; the new job has the complete table
+    /// Run only the tasks that did not succeed; the new job has the complete table
     #[arg(long)]
     failed: bool,
     /// Replace or add input files of a command; the others stay as they were submitted

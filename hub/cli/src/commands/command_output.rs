@@ -1,7 +1,8 @@
-//! How `forge job show` and the progress line describe a command job.
+//! How `forge job show` and the progress line describe a job with tasks.
 
 use crate::output::{join, shell_word};
 use forge_adapters::command::{Axis, KIND, Spec};
+use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{binary_bytes, counted, grouped};
 use serde::Deserialize;
@@ -12,6 +13,22 @@ const VALUES_MAX: usize = 6;
 /// Returns the spec of a command job that was fetched with its details.
 pub fn spec(job: &Job) -> Option<Spec> {
     Spec::deserialize(job.request.as_ref().filter(|_| job.kind == KIND)?.get("spec")?).ok()
+}
+
+/// The same for a Python job.
+pub fn python_spec(job: &Job) -> Option<python::Spec> {
+    python::Spec::deserialize(job.request.as_ref().filter(|_| job.kind == python::KIND)?.get("spec")?).ok()
+}
+
+/// Returns the settings that both kinds of jobs with tasks have.
+pub fn settings(job: &Job) -> Option<Spec> {
+    spec(job).or_else(|| Some(python_spec(job)?.settings()))
+}
+
+/// Formats what a Python job calls as `simulate (Python 3.12, 25 calls per task)`.
+pub fn function(spec: &python::Spec) -> String {
+    let batch = if spec.batch_size > 1 { format!(", {} calls per task", spec.batch_size) } else { String::new() };
+    format!("{} (Python {}{batch})", spec.name.as_deref().unwrap_or("unnamed"), spec.python)
 }
 
 pub fn command(spec: &Spec) -> String {

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 /// The field that takes the place of a list of files that is too long for a spec.
 const MANIFEST: &str = "manifest";
-/// The field of a command's spec that has its manifest.
-const COMMAND_MANIFEST: &str = "inputs";
+/// The fields that have the manifest of a command and of a Python job.
+const TASK_MANIFESTS: [&str; 2] = ["inputs", "modules"];
 /// Number of concurrent uploads, which hides the latency of many small files.
 const UPLOADS_MAX: usize = 4;
 
@@ -88,14 +88,14 @@ fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Di
 pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
     let bytes_max = match input.field.as_str() {
         MANIFEST => MANIFEST_BYTES_MAX,
-        COMMAND_MANIFEST => command::MANIFEST_BYTES_MAX,
+        field if TASK_MANIFESTS.contains(&field) => command::MANIFEST_BYTES_MAX,
         _ => return Ok(Vec::new()),
     };
     if input.bytes.is_none_or(|bytes| bytes > bytes_max) {
         return Ok(Vec::new());
     }
     let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
-    if input.field == COMMAND_MANIFEST {
+    if TASK_MANIFESTS.contains(&input.field.as_str()) {
         let files: Vec<command::InputFile> = crate::body::parse(&manifest)?;
         return Ok(files.iter().filter(|file| file.bytes > 0).map(|file| file.digest.to_string()).collect());
     }

@@ -51,10 +51,10 @@ pub enum Verb {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         timeout: Option<Duration>,
     },
-    /// Show a job's result, or the table of a command's tasks so far; `-o json` prints the exact values
+    /// Show a job's result, or the table of its tasks so far; `-o json` prints the exact values
     #[command(after_help = "Examples:
   forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy
-  forge job result last -o csv         one row for each task of a command
+  forge job result last -o csv         one row for each task
   forge job result last --failed       only the tasks that have failed")]
     Result {
         /// Job or sweep ID, name prefix, or `last`
@@ -62,7 +62,7 @@ pub enum Verb {
         /// Save the result document and the output files to this directory; for a command, the outputs of the tasks that succeeded
         #[arg(long, value_name = "DIR")]
         save: Option<PathBuf>,
-        /// Show, and save the outputs of, only the tasks of a command that have failed
+        /// Show, and save the outputs of, only the tasks that have failed
         #[arg(long)]
         failed: bool,
     },
@@ -85,7 +85,7 @@ pub enum Verb {
         #[arg(long)]
         follow: bool,
     },
-    /// Show what a command's tasks have printed, or the error output of another job's failed attempts
+    /// Show what a job's tasks have printed, or the error output of a built-in kind's failed attempts
     #[command(after_help = "Examples:
   forge job logs last --follow    all tasks as they run, with the task before each line
   forge job logs last --failed    only the tasks that have failed
@@ -375,7 +375,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     if job.tasks.is_some() {
         return tasks::result(session, &job, failed_only, save.as_deref()).await;
     } else if failed_only {
-        return Err(Failure::usage(format!("`--failed` needs a command job, but {id} is a `{}` job", job.kind)));
+        return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
     }
     if let Some(directory) = save {
         let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;

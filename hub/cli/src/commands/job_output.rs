@@ -45,6 +45,10 @@ const DETAILS: &[Column<View>] = &[
     column("labels", labels),
     field!("kind", job.kind),
     column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
+    column("function", |view| join(command_output::python_spec(&view.job), "", |spec| command_output::function(&spec))),
+    column("packages", |view| {
+        wrapped(&command_output::python_spec(&view.job).and_then(|spec| spec.packages).unwrap_or_default())
+    }),
     column("parameters", parameters),
     column("inputs", inputs),
     column("after", dependencies),
@@ -177,7 +181,7 @@ fn labels(view: &View) -> String {
 
 /// Formats the spec as arguments for `forge submit` or `forge run`, omitting defaults.
 fn parameters(view: &View) -> String {
-    if let Some(spec) = command_output::spec(&view.job) {
+    if let Some(spec) = command_output::settings(&view.job) {
         return wrapped(&command_output::options(&view.job, &spec));
     }
     let spec = view.job.request.as_ref().and_then(|request| request.get("spec")).and_then(Value::as_object);

@@ -45,7 +45,7 @@ pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandRe
     }
     if selection.task.is_some() || selection.follow || selection.raw {
         let detail =
-            format!("`--task`, `--follow` and `--raw` need a command job, but {} is a `{}` job", job.id, job.kind);
+            format!("`--task`, `--follow` and `--raw` need a job with tasks, but {} is a `{}` job", job.id, job.kind);
         return Err(Failure::usage(detail).with_fix(format!("follow it with `forge job events {} --follow`", job.id)));
     }
     let logs = attempt_logs(session, &id).await?;

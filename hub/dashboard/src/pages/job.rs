@@ -12,6 +12,7 @@ use crate::layout::{self, Page};
 use crate::result_table::View;
 use crate::security::PageResult;
 use crate::session::Session;
+use crate::spec_form;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
@@ -157,7 +158,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             _ => {}
         }
         @if job.state.is_final() {
-            a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" }
+            @if spec_form::is_offered(&job.kind) { a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" } }
             @if let Some(menu) = command.and_then(Command::retry_menu) {
                 (menu)
             } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {

@@ -209,7 +209,7 @@ fn tabs(kind: &Kind, selected: Option<&Variant>) -> Markup {
     };
     html! {
         nav class="tabs" aria-label="Job kinds" {
-            @for Kind { name, .. } in KINDS.iter() { (tab(name, name, "", *name == kind.name)) }
+            @for Kind { name, .. } in KINDS.iter().filter(|kind| spec_form::is_offered(kind.name)) { (tab(name, name, "", *name == kind.name)) }
         }
         @if !kind.variants.is_empty() {
             nav class="tabs small" aria-label="Variants" {

@@ -78,8 +78,8 @@ type References = BTreeMap<String, Vec<String>>;
 pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Value) -> Result<Submission, ApiError> {
     let adapters = request.hub().adapters();
     let mut references = BTreeMap::new();
-    // The strings in a command's spec are the user's own, and it has `after` for this purpose.
-    if body["kind"].as_str().and_then(|kind| adapters.newest(kind)).is_some_and(|adapter| !adapter.accepts_files()) {
+    // The strings in the spec of a job with tasks are the user's own, and a command has `after` for this purpose.
+    if body["kind"].as_str().is_some_and(|kind| adapters.newest(kind).is_some() && !forge_adapters::has_tasks(kind)) {
         find_references(&body["spec"], "/spec", &mut references);
     }
     if references.is_empty() {

@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
 
 /// Reads that do not accept `at`, because they are not derived from the state at one log index.
-const WITHOUT_AT: [&str; 6] = [
+const WITHOUT_AT: [&str; 7] = [
+    "/v1/jobs/{id}/values",
     "/v1/log/pruning",
     "/v1/activity",
     "/v1/cluster",

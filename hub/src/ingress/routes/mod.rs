@@ -91,6 +91,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(tasks::summary))
         .routes(routes!(tasks::show))
         .routes(routes!(tasks::download))
+        .routes(routes!(tasks::values))
         .routes(routes!(task_log::show))
         .routes(routes!(shards::list))
         .routes(routes!(shards::show))

@@ -22,7 +22,7 @@ mod url;
 mod verify_files;
 mod view;
 
-pub use bucket::{Bucket, BucketConfig, StoreError};
+pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
 pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};

@@ -163,6 +163,15 @@ impl TaskResult {
         logs.chain(self.outputs.iter().map(|output| &output.contents)).chain(value).filter(|slice| slice.bytes > 0)
     }
 
+    /// Returns the code with which the program has exited, if it has. A Python function that has returned has not.
+    pub fn exit_code(&self) -> Option<u8> {
+        match self.outcome {
+            Outcome::Exited(0) if self.value.is_some() => None,
+            Outcome::Exited(code) => Some(code),
+            _ => None,
+        }
+    }
+
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
     pub fn sampled_memory_bytes(&self) -> Option<u64> {
         Some(self.peak_memory_bytes).filter(|bytes| *bytes > 0)

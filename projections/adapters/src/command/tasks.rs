@@ -90,11 +90,14 @@ impl Tasks {
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
     }
 
-    /// Returns tasks that have neither parameters nor output files.
-    pub(crate) fn numbered(count: u64) -> Tasks {
-        let extents = vec![Extent { rows: count, ..Extent::default() }];
-        let layout = Layout { parameters: Vec::new(), extents, is_distinct: Vec::new() };
-        Tasks { spec: Spec::default(), layout, blob: Digest::default(), outputs: Vec::new() }
+    /// Returns tasks without output files, whose only parameter counts from 0 in steps of `step`.
+    pub(crate) fn numbered(count: u32, name: &str, step: u32) -> Tasks {
+        let to = i64::from(count.saturating_sub(1)) * i64::from(step);
+        let each = vec![Axis::Range { name: name.into(), from: 0, to, step: step.into() }];
+        let parameters = vec![Parameter { name: name.into(), is_numeric: true }];
+        let extents = vec![Extent { rows: count.into(), ..Extent::default() }];
+        let layout = Layout { parameters, extents, is_distinct: Vec::new() };
+        Tasks { spec: Spec { each, ..Spec::default() }, layout, blob: Digest::default(), outputs: Vec::new() }
     }
 
     pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {

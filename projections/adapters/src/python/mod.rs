@@ -51,7 +51,7 @@ const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct PlanBody {
     items: u32,
-    tasks: u32,
+    batch_size: u32,
     log_limit: u64,
     /// The digest of the canonical spec.
     spec: Digest,
@@ -62,23 +62,28 @@ impl PlanBody {
     fn new(spec: &[u8], blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
         let Spec { items, batch_size, log_limit, .. } = parse_checked(spec);
         let items = items::count(&items, blobs)?;
-        let tasks = items.div_ceil(batch_size);
-        let is_spec_stored = u64::from(tasks) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
-        Ok(PlanBody { items, tasks, log_limit, spec: Digest::of(spec), is_spec_stored })
+        let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
+        Ok(PlanBody { items, batch_size, log_limit, spec: Digest::of(spec), is_spec_stored })
     }
 
     fn of(plan: &[u8]) -> PlanBody {
         postcard::from_bytes(plan).expect("the plan is that of a Python job")
     }
 
+    fn task_count(&self) -> u32 {
+        self.items.div_ceil(self.batch_size)
+    }
+
     fn into_plan(self) -> Plan {
-        Plan { shard_count: self.tasks.into(), body: encoding::encode(&self), last: true }
+        Plan { shard_count: self.task_count().into(), body: encoding::encode(&self), last: true }
     }
 }
 
-/// Returns the tasks of a job, which have no parameters, given the body of its plan.
+/// Returns the tasks of a job, given the body of its plan. Their only parameter is the number of their first item.
 pub(crate) fn tasks(plan: &[u8]) -> Option<Tasks> {
-    encoding::decode(plan).map(|body: PlanBody| Tasks::numbered(body.tasks.into()))
+    let body: PlanBody = encoding::decode(plan)?;
+    let name = if body.batch_size == 1 { "item" } else { "first_item" };
+    Some(Tasks::numbered(body.task_count(), name, body.batch_size))
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,8 +158,8 @@ impl Adapter for Python {
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
         plans.first().map_or_else(Metadata::new, |plan| {
-            let PlanBody { items, tasks, .. } = PlanBody::of(plan);
-            json::object([("items", items.into()), ("tasks", tasks.into())])
+            let body = PlanBody::of(plan);
+            json::object([("items", body.items.into()), ("tasks", body.task_count().into())])
         })
     }
 
@@ -197,10 +202,10 @@ impl Adapter for Python {
     }
 
     fn new_accumulator(&self, _spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator> {
-        Box::new(Counter::new(PythonResult { tasks: PlanBody::of(plan).tasks.into() }))
+        Box::new(Counter::new(PythonResult { tasks: PlanBody::of(plan).task_count().into() }))
     }
 
     fn decode_accumulator(&self, _spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
-        Some(Box::new(Counter::decode(PythonResult { tasks: PlanBody::of(plan).tasks.into() }, bytes)?))
+        Some(Box::new(Counter::decode(PythonResult { tasks: PlanBody::of(plan).task_count().into() }, bytes)?))
     }
 }

@@ -10,6 +10,7 @@ mod ffmpeg;
 mod files;
 mod monte_carlo;
 mod null;
+mod python;
 
 use forge_conformance::MemoryBlobs;
 use serde_json::Value;
@@ -54,6 +55,7 @@ impl Cases {
         climate_pca::add(&mut cases);
         cat_model::add(&mut cases);
         command::add(&mut cases);
+        python::add(&mut cases);
         cases
     }
 

@@ -12,6 +12,8 @@ use forge_event::*;
 
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;
+/// The same for versions of software.
+const VERSIONS_LISTED_MAX: usize = 8;
 
 /// What keeps some agents from running a job: the first condition that those who come closest fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,6 +24,8 @@ pub struct Obstacle {
     pub change: String,
     /// The command that makes the change, if there is one.
     pub command: Option<String>,
+    /// If what is missing is a version of some software: the other versions that those agents have, as a list in words.
+    pub other_versions: Option<String>,
 }
 
 impl Obstacle {
@@ -39,8 +43,14 @@ impl Obstacle {
             (Test::Lacks(refusal), Some(needed)) => refused(world, *refusal, needed.project, &closest, command),
             _ => {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
-                let change = format!("require less, or add an agent with {}", condition.name);
-                Obstacle { detail: unmet(world, condition, &closest, agent), change, command }
+                let (detail, other_versions) =
+                    (unmet(world, condition, &closest, agent), other_versions(world, condition, &closest));
+                let (detail, alternative) = match &other_versions {
+                    Some(others) => (format!("{detail} (available: {others})"), "use an available version"),
+                    None => (detail, "require less"),
+                };
+                let change = format!("{alternative}, or add an agent with {}", condition.name);
+                Obstacle { detail, change, command, other_versions }
             }
         })
     }
@@ -83,7 +93,25 @@ fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[Agent
             Some("forge agents release AGENT".into()),
         ),
     };
-    Obstacle { detail, change: change.into(), command }
+    Obstacle { detail, change: change.into(), command, other_versions: None }
+}
+
+/// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.
+fn without_version(software: &str) -> Option<&str> {
+    let is_version = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    software.rsplit_once('-').filter(|(_, version)| is_version(version)).map(|(name, _)| name)
+}
+
+/// Lists the versions that the `closest` agents have of the software that `condition` asks for, if there are any.
+fn other_versions(world: &World, condition: &Condition, closest: &[AgentId]) -> Option<String> {
+    let Test::Meets(part) = &condition.test else { return None };
+    let wanted = without_version(part.required.software.first()?)?;
+    let declared = closest.iter().flat_map(|id| &world.agents[*id].capabilities.software);
+    let others: BTreeSet<&str> =
+        declared.map(String::as_str).filter(|software| without_version(software) == Some(wanted)).collect();
+    let more = if others.len() > VERSIONS_LISTED_MAX { ", …" } else { "" };
+    let listed: Vec<&str> = others.into_iter().take(VERSIONS_LISTED_MAX).collect();
+    (!listed.is_empty()).then(|| listed.join(", ") + more)
 }
 
 /// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them.

@@ -55,6 +55,9 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
     if bodies.iter().any(|body| body["kind"] == forge_adapters::command::KIND) {
         return Err(Failure::usage("a command runs as one job with many tasks").with_fix("use `forge run --each`"));
     }
+    if bodies.iter().any(|body| body["kind"] == forge_adapters::python::KIND) {
+        return Err(Failure::usage("Python calls run as one job with many tasks").with_fix("use `hub.map` in Python"));
+    }
 
     let check = async |(at, (combination, mut body)): (usize, (Combination, Value))| {
         let group = [(LABEL.to_owned(), id.to_owned()), (SIZE_LABEL.to_owned(), size.to_string())];

@@ -56,7 +56,10 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     }
     if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
         output::err(&format!("Retry:  forge job retry {id} --failed{} --wait", larger_limits(job, &examples)));
-        output::err("        (add `--input FILE` for each file that you have changed since)");
+        output::err(match command_output::python_spec(job) {
+            Some(_) => "        (that calls the same code again; after a change, submit it anew from Python)",
+            None => "        (add `--input FILE` for each file that you have changed since)",
+        });
     }
     Ok(())
 }
@@ -91,7 +94,7 @@ fn larger_limits(job: &Job, tasks: &[Task]) -> String {
         Cause::OutOfMemory => Some(format!(" --memory {}", size(task.memory_limit_bytes?))),
         Cause::OutOfDisk => Some(format!(" --disk {}", size(job.shard_resources?.scratch_bytes))),
         Cause::Timeout => {
-            let ms = command_output::spec(job)?.time_limit.0;
+            let ms = command_output::settings(job)?.time_limit.0;
             let doubled = humantime::format_duration(Duration::from_millis(ms.saturating_mul(2)));
             Some(format!(" --time-limit {}", doubled.to_string().replace(' ', "")))
         }

@@ -1,4 +1,4 @@
-//! The tasks of a command job: their table, logs and files. `forge run` and `forge job` share all of it.
+//! The tasks of a `command` or `python` job: their table, logs and files. `forge run` and `forge job` share all of it.
 
 mod failures;
 mod folder;
@@ -56,6 +56,12 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
 fn hint_at_outputs(format: Format, job: &Job) {
     if has_outputs(job) && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(format, &format!("download the output files with `forge job result {} --save DIR`", job.id));
+    }
+    if job.kind == forge_adapters::python::KIND && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
+        output::hint(
+            format,
+            &format!("get the values in Python with `forge_hub.Client().job(\"{}\").result()`", job.id),
+        );
     }
 }
 

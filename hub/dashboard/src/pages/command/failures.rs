@@ -12,7 +12,7 @@ use forge_event::Scope;
 use maud::{Markup, html};
 use std::cmp::Reverse;
 
-/// Maximum number of exit codes or signals that are listed for a cause, and of tasks for each of those.
+/// Maximum number of exit codes, signals or exception types that are listed for a cause, and of tasks for each of those.
 const GROUPS_MAX: usize = 4;
 const EXAMPLES_MAX: usize = 5;
 
@@ -26,7 +26,8 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let may_retry = job.state.is_final() && session.may_change(Scope::JobsWrite);
     let mut items = Vec::new();
     for (cause, groups) in &causes {
-        let example = groups[0].tasks.first().filter(|_| matches!(cause, Cause::Exit | Cause::Signal));
+        let example =
+            groups[0].tasks.first().filter(|_| matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception));
         let excerpt = match example {
             Some(task) => logs::end_of_stderr(session, &job.id, *task).await.map(|text| (task, text)),
             None => None,
@@ -34,7 +35,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
         items.push(html! {
             li id={ "cause-" (cause.name()) } {
                 div {
-                    strong class="status error" { (task::cause_label(*cause)) } " "
+                    strong class="status error" { (task::cause_label(job, *cause)) } " "
                     (link(&view.url(&[("state", ""), ("cause", cause.name())]), counted(count(groups), "task")))
                     @for group in groups.iter().take(GROUPS_MAX) { (group_line(&job.id, group)) }
                     @if groups.len() > GROUPS_MAX { p { (counted(count(&groups[GROUPS_MAX..]), "more task")) "." } }
@@ -44,7 +45,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                 }
                 @match retry.button(*cause).filter(|_| may_retry) {
                     Some(button) => (button),
-                    None => { p { (sentence(task::advice(*cause))) } }
+                    None => { p { (sentence(task::advice(job, *cause))) } }
                 }
             }
         });

@@ -1,4 +1,4 @@
-//! The part of a job's page that is about a command: what it runs, how far it is, what has failed, and its tasks.
+//! The part of a job's page that is about its tasks: what it runs, how far it is, what has failed, and its tasks.
 
 mod failures;
 pub mod logs;
@@ -11,6 +11,7 @@ use crate::components::{Properties, link, sentence};
 use crate::result_table::View;
 use crate::session::Session;
 use forge_adapters::command::{Axis, Spec};
+use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{self, about, binary_bytes, grouped, shell_word, span};
 use forge_api::task::{Task, TaskSummary};
@@ -22,10 +23,12 @@ use serde_json::json;
 /// Longer command lines and settings are cut off.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// A job that runs the client's own program.
+/// A job that runs the client's own program or Python function.
 pub struct Command<'j> {
     job: &'j Job,
+    /// For a Python job, only the settings that it shares with commands.
     spec: Spec,
+    python: Option<python::Spec>,
     counts: TaskProgress,
     /// The page stays useful without it, for example in a historical view.
     summary: Result<TaskSummary, Problem>,
@@ -34,14 +37,19 @@ pub struct Command<'j> {
 impl<'j> Command<'j> {
     /// Returns `None` if the job is of another kind.
     pub async fn load(session: &Session, job: &'j Job) -> Option<Command<'j>> {
-        let spec = Spec::deserialize(job.request.as_ref().filter(|_| job.tasks.is_some())?.get("spec")?).ok()?;
+        let spec = job.request.as_ref().filter(|_| job.tasks.is_some())?.get("spec")?;
+        let python = python::Spec::deserialize(spec).ok();
+        let spec = python.as_ref().map(python::Spec::settings).or_else(|| Spec::deserialize(spec).ok())?;
         let summary: Result<TaskSummary, Problem> = session.api.get(format!("/v1/jobs/{}/tasks/summary", job.id)).await;
         let counts = summary.as_ref().map_or(job.tasks?, |summary| summary.counts);
-        Some(Command { job, spec, counts, summary })
+        Some(Command { job, spec, python, counts, summary })
     }
 
-    /// Renders the command line, and the values of its parameters.
+    /// Renders the command line and the values of its parameters, or the function and how to get its values.
     pub fn line(&self) -> Markup {
+        if let Some(python) = &self.python {
+            return function(self.job, python);
+        }
         html! {
             div #command {
                 pre tabindex="0" { (shown(&command_line(&self.spec.argv))) }
@@ -145,14 +153,16 @@ impl<'j> Command<'j> {
             (!lines.is_empty()).then(|| html! { @for line in text.lines() { code { (line) } br; } })
         };
         let yes_or_no = |value: bool| readable::value(&json!(value));
-        rows.add("time_limit", span(spec.time_limit.0))
+        let packages = self.python.as_ref().and_then(|python| lines(python.packages.clone()?));
+        rows.add_if_some("packages", packages)
+            .add("time_limit", span(spec.time_limit.0))
             .add("retries", spec.retries)
             .add_if_some("max_failures", spec.max_failures.map(grouped))
             .add_if_some("max_memory", spec.max_memory.map(binary_bytes))
             .add_if_some("outputs", lines(spec.outputs.clone()))
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
             .add("network", yes_or_no(spec.network))
-            .add("deterministic", yes_or_no(spec.deterministic))
+            .add_if_some("deterministic", self.python.is_none().then(|| yes_or_no(spec.deterministic)))
             .add("seed", spec.seed)
             .add("log_limit", binary_bytes(spec.log_limit))
     }
@@ -190,6 +200,19 @@ fn command_line(argv: &[String]) -> String {
         }
     };
     argv.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+fn function(job: &Job, spec: &python::Spec) -> Markup {
+    html! {
+        div #command {
+            pre tabindex="0" { (shown(spec.name.as_deref().unwrap_or("unnamed function"))) }
+            ul class="row muted small" aria-label="Function" {
+                li { "Python " (spec.python) }
+                @if spec.batch_size > 1 { li { (grouped(spec.batch_size.into())) " calls per task" } }
+                li { "Values: " code { "forge_hub.Client().job(\"" (job.id) "\").result()" } }
+            }
+        }
+    }
 }
 
 fn axis(axis: &Axis) -> Markup {

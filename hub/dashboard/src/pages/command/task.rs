@@ -28,13 +28,21 @@ const IMAGE_BYTES_MAX: u64 = 16 << 20;
 const IMAGE_TYPES: [(&str, &str); 5] =
     [("png", "image/png"), ("jpg", "image/jpeg"), ("jpeg", "image/jpeg"), ("gif", "image/gif"), ("webp", "image/webp")];
 
-pub fn cause_label(cause: Cause) -> String {
-    if cause == Cause::Exit { "Non-zero exit".into() } else { label(cause.name()) }
+pub fn cause_label(job: &Job, cause: Cause) -> String {
+    match cause {
+        // Its code may be 0.
+        Cause::Exit if job.kind == forge_adapters::python::KIND => "Worker exited".into(),
+        Cause::Exit => "Non-zero exit".into(),
+        _ => label(cause.name()),
+    }
 }
 
 /// Returns what helps against a cause of failure.
-pub fn advice(cause: Cause) -> &'static str {
+pub fn advice(job: &Job, cause: Cause) -> &'static str {
+    let is_python = job.kind == forge_adapters::python::KIND;
     match cause {
+        Cause::Exit if is_python => "The function ended its interpreter instead of returning. Check stderr.",
+        Cause::NotStarted if is_python => "Check that the agents can start Python and install the job’s packages.",
         Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
         Cause::Signal => "The program crashed or was killed. Check stderr.",
         Cause::Exception => "The traceback is on stderr. If the failure is temporary, retry, or pass `retries=N`.",
@@ -112,9 +120,9 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
         @if !stats.is_empty() { div #measurements { (stats.stats()) } }
         @if let Some(cause) = task.cause {
             section #cause class="failure" {
-                h2 { (cause_label(cause)) }
+                h2 { (cause_label(job, cause)) }
                 @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
-                p class="muted" { (sentence(advice(cause))) }
+                p class="muted" { (sentence(advice(job, cause))) }
             }
         }
         div #task class=[has_sidebar.then_some("with-sidebar")] {

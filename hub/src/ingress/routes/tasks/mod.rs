@@ -1,25 +1,33 @@
-//! The tasks of a command job, and their output files.
+//! The tasks of a `command` or `python` job, their output files and their values.
 
 mod order;
 mod overview;
 mod table;
+mod value_page;
 
 use super::blob_request::blob_error;
+use crate::ingress::long_poll::LongPoll;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use crate::storage::blobs::Parts;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, Method, StatusCode, header};
+use bytes::Bytes;
 use forge_adapters::command::{Output, Slice};
+use forge_adapters::python;
 use forge_api::page::{Page, PageParams};
 use forge_api::task::{Cause, Task, TaskState, TaskSummary};
 use forge_api::{Code, Problem, file};
-use forge_event::ShardIndex;
+use forge_event::{JobId, ProjectId, ShardIndex};
+use futures::{StreamExt, stream};
 use order::{Filter, Listing, Order};
 use table::TaskTable;
+use value_page::{Cursor, LINGER, ValuePage};
 
-/// Lists the tasks of a command job with their results. It has none until it has been planned.
+/// Lists the tasks of a job with their results. It has none until it has been planned.
 ///
 /// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks are
 /// listed, and there is a token for as long as more can follow. Any other `sort` than that or `task` reads all tasks for
@@ -44,7 +52,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), view.index())))
 }
 
-/// Counts the tasks of a command job, groups their failures by cause, and lists their columns.
+/// Counts the tasks of a job, groups their failures by cause, and lists their columns.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["jobs:read"])))]
 pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -53,7 +61,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &summary), view.index())))
 }
 
-/// Returns one task of a command job.
+/// Returns one task of a job.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
     responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
@@ -84,7 +92,7 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
     security(("key" = ["jobs:read"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
-    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let (number, job) = (task_number(&table, &n)?, (table.id, table.job.project()));
     let result = table.query(&request, move |rows| Ok(rows.entry(number)?.result())).await?;
     let output = result.into_iter().flat_map(|result| result.outputs).find(|output| output.path == path);
     let missing = || Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}"));
@@ -101,13 +109,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
     let body = if length == 0 || request.method == Method::HEAD {
         Body::empty()
     } else {
-        let size = view.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
-        let size = size.filter(|size| offset + bytes <= *size);
-        let size =
-            size.ok_or_else(|| Problem::new(Code::NotFound, format!("the files of job {id} have been deleted")))?;
-        // Only a whole blob is verified as it is sent.
-        let part = (length < size).then_some((offset + first, offset + first + length - 1));
-        Body::from_stream(request.rest.blobs.read(digest, part, size).await.map_err(blob_error)?)
+        Body::from_stream(read(&request, &view, job, Slice { digest, offset: offset + first, bytes: length }).await?)
     };
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let mut response = response::with_type(status, file::OCTET_STREAM, body);
@@ -122,4 +124,70 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
         response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
     }
     Ok(view.mark(response::with_log_index(response, view.index())))
+}
+
+/// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
+///
+/// A frame has the task's number (4 bytes), its status (1 byte: 0 if it succeeded, 1 if it failed, 2 if it failed without a
+/// value), whether it printed anything (1 byte), the length of its value (8 bytes), and the value. Numbers are
+/// little-endian. A page may be empty. Ask for the next one for as long as the response has a `Forge-Next-Page-Token`.
+#[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "jobs",
+    params(("id" = String, Path),
+        ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),
+        ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for a frame")),
+    responses((status = 200, description = "The frames", content_type = "application/octet-stream",
+        headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow")))),
+    security(("key" = ["jobs:read"])))]
+pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let (mut paging, wait) = (PageRequest::parse(&request, &[], false)?, LongPoll::parse(&request)?);
+    let cursor = Cursor { sequence: paging.after.unwrap_or(0), frame_count: paging.moment.unwrap_or(0) };
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
+    let (job, project) = view.find(|world| match request.job(world, &id)? {
+        (job, known) if known.submitted.kind == python::KIND => Ok((job, known.project())),
+        (job, known) => {
+            let detail = format!("job {job} has no values, because its kind is `{}`", known.submitted.kind);
+            let route = if known.tasks.is_some() { "tasks" } else { "result" };
+            Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")))
+        }
+    })?;
+    if let Some(wait) = wait {
+        if wait.until(&request, |world| cursor.has_news(job, world)).await {
+            let linger = LongPoll { timeout: LINGER.min(wait.timeout), ..wait };
+            linger.until(&request, |world| cursor.has_enough(job, world)).await;
+        }
+        request.recheck_key()?;
+    }
+    let (view, table) = TaskTable::in_view(&request, view, &id)?;
+    let ValuePage { frames, streamed, next } = table.query(&request, move |rows| ValuePage::read(rows, cursor)).await?;
+    let length = frames.len() as u64 + streamed.map_or(0, |value| value.bytes);
+    let body = match streamed {
+        None => Body::from(frames),
+        Some(value) => {
+            let value = read(&request, &view, (job, project), value).await?;
+            Body::from_stream(stream::iter([Ok(Bytes::from(frames))]).chain(value))
+        }
+    };
+    let mut response = response::with_type(StatusCode::OK, file::OCTET_STREAM, body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_LENGTH, length.into());
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if let Some(Cursor { sequence, frame_count }) = next {
+        paging.moment = Some(frame_count);
+        response::set_header(headers, response::NEXT_PAGE_TOKEN, &paging.token(sequence));
+    }
+    if let Some(wait) = wait {
+        response::set_header(headers, response::PREFERENCE_APPLIED, &wait.applied());
+    }
+    Ok(view.mark(response::with_log_index(response, view.index())))
+}
+
+/// Opens a slice, which must not be empty, of one of a job's blobs.
+async fn read(request: &ApiRequest, view: &View, job: (JobId, ProjectId), slice: Slice) -> Result<Parts, ApiError> {
+    let ((job, project), Slice { digest, offset, bytes }) = (job, slice);
+    let size = view.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
+    let size = size.filter(|size| offset + bytes <= *size);
+    let size = size.ok_or_else(|| Problem::new(Code::NotFound, format!("the files of job {job} have been deleted")))?;
+    // Only a whole blob is verified as it is sent.
+    let part = (bytes < size).then_some((offset, offset + bytes - 1));
+    Ok(request.rest.blobs.read(digest, part, size).await.map_err(blob_error)?)
 }

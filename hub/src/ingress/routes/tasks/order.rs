@@ -4,7 +4,7 @@
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::ingress::pagination::PageRequest;
-use forge_adapters::command::{Log, Outcome, number};
+use forge_adapters::command::{Log, number};
 use forge_api::page::Page;
 use forge_api::task::{Cause, SCAN_TASKS_MAX, SORT_COLUMNS, Task, TaskFailure, TaskState};
 use forge_api::{Problem, fields};
@@ -108,13 +108,13 @@ impl Column {
             Column::Common("attempt") => rows.attempt(entry).map(|(_, attempt)| Key::Number(attempt.into())),
             Column::Common(name) => entry.result().and_then(|result| {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
-                Some(Key::Number(match (*name, &result.outcome) {
-                    ("exit_code", Outcome::Exited(code)) => (*code).into(),
-                    ("duration_ms", _) => result.duration_ms,
-                    ("cpu_ms", _) => result.cpu_ms,
-                    ("peak_memory_bytes", _) => result.sampled_memory_bytes()?,
-                    ("stdout_bytes", _) => written(result.stdout),
-                    ("stderr_bytes", _) => written(result.stderr),
+                Some(Key::Number(match *name {
+                    "exit_code" => result.exit_code()?.into(),
+                    "duration_ms" => result.duration_ms,
+                    "cpu_ms" => result.cpu_ms,
+                    "peak_memory_bytes" => result.sampled_memory_bytes()?,
+                    "stdout_bytes" => written(result.stdout),
+                    "stderr_bytes" => written(result.stderr),
                     _ => return None,
                 }))
             }),

@@ -3,7 +3,7 @@
 use super::table::{Entry, Rows};
 use forge_api::Problem;
 use forge_api::job::TaskProgress;
-use forge_api::task::{ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
+use forge_api::task::{Cause, ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,11 +14,13 @@ const SCAN_BYTES_MAX: usize = 256 << 20;
 const FIELDS_MAX: usize = 256;
 /// Maximum number of tasks that a group of failures lists.
 const EXAMPLES_MAX: usize = 10;
+/// Once there are this many groups, exceptions of all further types form a single one.
+const EXCEPTION_GROUPS_MAX: usize = 64;
 
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     // The position of each field, and whether its values are numbers. That is unknown while all of them are null.
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();
-    // Bounded, because exit codes and signals have 8 bits.
+    // Bounded, because exit codes and signals have 8 bits, and by `EXCEPTION_GROUPS_MAX`.
     let mut groups = BTreeMap::new();
     let (mut complete, mut bytes) = (true, 0);
     for (scanned, row) in (0..).zip(rows.finished()?) {
@@ -28,7 +30,13 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         }
         let row = row?;
         if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &TaskFailure::of(&row) {
-            let group = groups.entry((*cause, *exit_code, *signal)).or_insert_with(|| FailureGroup {
+            // The type of an exception precedes its message.
+            let exception = failure.detail.split(':').next().filter(|_| *cause == Cause::Exception);
+            let mut key = (*cause, *exit_code, *signal, exception.map(String::from));
+            if groups.len() >= EXCEPTION_GROUPS_MAX && !groups.contains_key(&key) {
+                key.3 = None;
+            }
+            let group = groups.entry(key).or_insert_with(|| FailureGroup {
                 cause: *cause,
                 exit_code: *exit_code,
                 signal: *signal,

@@ -7,7 +7,7 @@ use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use crate::storage::blobs::View as BlobView;
-use forge_adapters::command::{Parameter, TaskResult, Tasks};
+use forge_adapters::command::{Parameter, Slice, TaskResult, Tasks};
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, ShardIndex};
@@ -40,7 +40,12 @@ impl TaskTable {
     /// # Errors
     /// 404 if the key cannot see such a job, or if its kind has no tasks.
     pub async fn open(request: &ApiRequest, id: &str) -> Result<(View, TaskTable), ApiError> {
-        let view = request.wait_for_consistency().await?.fixed();
+        TaskTable::in_view(request, request.wait_for_consistency().await?, id)
+    }
+
+    /// Like [`TaskTable::open`], for a request that has already waited for its `view`.
+    pub fn in_view(request: &ApiRequest, view: View, id: &str) -> Result<(View, TaskTable), ApiError> {
+        let view = view.fixed();
         // A retired job is settled, but is not listed as such once it has been put back.
         let is_settled = |id: JobId| view.read(|world| world.jobs.get(id).is_none() || world.jobs.is_settled(id));
         let is_final = id.parse().is_ok_and(is_settled);
@@ -209,6 +214,15 @@ impl<'a> Rows<'a> {
     /// Returns a task's value of each of the [`TaskTable::parameters`].
     pub fn values(self, task: ShardIndex) -> Result<Vec<String>, Problem> {
         self.table.tasks.as_ref().map_or(Ok(Vec::new()), |tasks| tasks.values(task, self.blobs)).map_err(blob_problem)
+    }
+
+    /// Appends a value that is stored in a blob.
+    pub fn append_value(self, Slice { digest, offset, bytes }: Slice, buffer: &mut Vec<u8>) -> Result<(), Problem> {
+        let start = buffer.len();
+        buffer.resize(start + bytes as usize, 0);
+        self.blobs.read(&digest, offset, &mut buffer[start..]).map_err(|fault| {
+            Problem::new(Code::BlobStoreUnavailable, format!("failed to read the job's values: {}", fault.detail))
+        })
     }
 
     pub fn task(self, entry: &Entry) -> Result<Task, Problem> {

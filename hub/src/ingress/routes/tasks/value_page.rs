@@ -1,0 +1,100 @@
+//! A page of the values of a Python job: one binary frame for each finished task, in order of completion.
+
+use super::table::{Entry, Rows};
+use forge_adapters::command::{Slice, TaskValue};
+use forge_api::Problem;
+use forge_event::{DurationMs, JobId};
+use forge_projections::World;
+
+/// A page ends once it has this many frames, or this many bytes.
+const FRAMES_MAX: u64 = 16_384;
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// A larger value ends its page, and is streamed instead of being read into memory.
+const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+/// How long a page of a large job is held back for more frames, since each page costs a write to the table of rows.
+pub const LINGER: DurationMs = DurationMs(50);
+/// A page is not held back if it would have this many frames, or if no more than this many tasks are unfinished.
+const LINGER_TASKS_MAX: u64 = 128;
+
+/// The status byte of a frame.
+enum Status {
+    Succeeded = 0,
+    FailedWithValue = 1,
+    FailedWithoutValue = 2,
+}
+
+/// What a client has received so far.
+#[derive(Clone, Copy)]
+pub struct Cursor {
+    /// The sequence number of the last row. They start at 1.
+    pub sequence: u64,
+    pub frame_count: u64,
+}
+
+impl Cursor {
+    /// Returns whether there is a frame to send, or none can follow.
+    pub fn has_news(self, job: JobId, world: &World) -> bool {
+        self.backlog(job, world).is_none_or(|(unsent, unfinished)| unsent > 0 || unfinished == 0)
+    }
+
+    /// Returns whether there is no reason to [`LINGER`].
+    pub fn has_enough(self, job: JobId, world: &World) -> bool {
+        self.backlog(job, world)
+            .is_none_or(|(unsent, unfinished)| unsent >= LINGER_TASKS_MAX || unfinished <= LINGER_TASKS_MAX)
+    }
+
+    /// Counts the finished tasks that have not been sent, and the unfinished ones. Returns `None` if the job can get no
+    /// more rows.
+    fn backlog(self, id: JobId, world: &World) -> Option<(u64, u64)> {
+        let job = world.jobs.get(id).filter(|_| !world.jobs.is_settled(id))?;
+        if job.stages.is_empty() {
+            return Some((0, u64::MAX));
+        }
+        let finished = job.succeeded_task_count + job.failed_task_count;
+        Some((finished.saturating_sub(self.frame_count), job.shard_count - finished))
+    }
+}
+
+pub struct ValuePage {
+    pub frames: Vec<u8>,
+    /// The value of the last frame, if it is too large to be part of `frames`.
+    pub streamed: Option<Slice>,
+    /// `None` if no more can follow.
+    pub next: Option<Cursor>,
+}
+
+impl ValuePage {
+    /// Reads the page that follows `after`.
+    pub fn read(rows: Rows<'_>, after: Cursor) -> Result<ValuePage, Problem> {
+        let (mut frames, mut streamed, mut cursor) = (Vec::new(), None, after);
+        let mut can_continue = !rows.table.is_final;
+        for (count, row) in (0..).zip(rows.by_completion(after.sequence.saturating_add(1)..u64::MAX, false)?) {
+            if count == FRAMES_MAX || frames.len() >= PAGE_BYTES_MAX || streamed.is_some() {
+                can_continue = true;
+                break;
+            }
+            let row = row?;
+            cursor = Cursor { sequence: row.sequence, frame_count: cursor.frame_count.saturating_add(1) };
+            let (task, has_succeeded) = (row.task, row.has_succeeded);
+            let result = Entry::from(row).result().unwrap_or_default();
+            let status = match &result.value {
+                None => Status::FailedWithoutValue,
+                Some(_) if has_succeeded => Status::Succeeded,
+                Some(_) => Status::FailedWithValue,
+            };
+            let has_printed = result.stdout.iter().chain(&result.stderr).any(|log| log.written_bytes() > 0);
+            frames.extend(task.to_le_bytes());
+            frames.extend([status as u8, has_printed.into()]);
+            frames.extend(result.value.as_ref().map_or(0, TaskValue::bytes).to_le_bytes());
+            match result.value {
+                Some(TaskValue::Inline(bytes)) => frames.extend(bytes),
+                Some(TaskValue::Stored(slice)) if slice.bytes > BUFFERED_BYTES_MAX => streamed = Some(slice),
+                Some(TaskValue::Stored(slice)) if slice.bytes > 0 => rows.append_value(slice, &mut frames)?,
+                _ => {}
+            }
+        }
+        // The last value need not wait for the job's end, which takes further commits.
+        let has_all = rows.table.count() > 0 && cursor.frame_count >= rows.table.count();
+        Ok(ValuePage { frames, streamed, next: (can_continue && !has_all).then_some(cursor) })
+    }
+}
