@@ -2,6 +2,7 @@
 
 use crate::config::AgentConfig;
 use crate::executors::{command, ffmpeg};
+use crate::interpreters;
 use crate::runner::Isolation;
 use forge_event::{Capabilities, CommandConsent, Gpus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,8 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
 pub fn detect(config: &AgentConfig) -> Capabilities {
     let isolation = command::sandbox(config).map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());
+    let commands = offered_commands(&config.commands, isolation);
+    let pythons = if commands.projects.is_empty() { Vec::new() } else { interpreters::software(config) };
     Capabilities {
         host: config.host.clone(),
         cpu_class: cpu_class().into(),
@@ -40,9 +43,9 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
         mem_bytes: config.memory_bytes,
         scratch_bytes: config.disk_bytes - config.cache_bytes(),
         region: config.region.clone(),
-        software: sorted(config.software.iter().cloned().chain(installed()).chain(sandbox).collect()),
+        software: sorted(config.software.iter().cloned().chain(installed()).chain(sandbox).chain(pythons).collect()),
         kinds: sorted(config.kinds.clone()),
-        commands: offered_commands(&config.commands, isolation),
+        commands,
     }
 }
 

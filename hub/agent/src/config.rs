@@ -1,6 +1,7 @@
 //! Agent configuration.
 
 use crate::executor::Registry;
+use crate::interpreters::Python;
 use crate::machine;
 use crate::moved_hub::MovedHub;
 use forge_event::CommandConsent;
@@ -31,6 +32,8 @@ pub struct AgentConfig {
     /// Whether commands run at [`Isolation::Process`](crate::runner::Isolation::Process) whatever this machine supports,
     /// which a container runtime as the launcher needs. They are then unconfined, so `commands` must allow that.
     pub skips_command_sandbox: bool,
+    /// The interpreters for Python functions, which need the same consent as commands; empty means those on the `PATH`.
+    pub pythons: Vec<Python>,
     /// Region that jobs can require; may be empty.
     pub region: String,
     pub gpu: Option<String>,
@@ -58,6 +61,7 @@ impl AgentConfig {
             commands: CommandConsent::default(),
             launcher: Vec::new(),
             skips_command_sandbox: false,
+            pythons: Vec::new(),
             region: String::new(),
             gpu: None,
             software: Vec::new(),

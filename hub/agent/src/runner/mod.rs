@@ -32,7 +32,7 @@ mod workspace;
 
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
-pub(crate) use message::{End, Report, USER};
+pub(crate) use message::{End, NOBODY, Report, USER};
 pub(crate) use process::{Observer, killed};
 pub use readable::{grant, hide};
 pub(crate) use request::on_path;

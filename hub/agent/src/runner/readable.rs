@@ -32,6 +32,7 @@ const LINKS_MAX: usize = 16;
 
 static HIDDEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 static GRANTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static SHARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Lets the programs in every sandbox that this process starts from now on read and execute a file or directory.
 pub fn grant(path: &Path) {
@@ -44,6 +45,28 @@ pub fn hide(path: &Path) {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
     let resolved = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
     HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).extend(path.ancestors().find_map(resolved));
+}
+
+/// A directory that a sandbox can be given by its exact path, even if it lies beneath a hidden one.
+#[derive(Debug)]
+pub struct Shared(PathBuf);
+
+/// Exempts a directory from [`hide`] until the result is dropped. `path` is absolute and contains no links.
+pub fn share(path: PathBuf) -> Shared {
+    SHARED.lock().unwrap_or_else(PoisonError::into_inner).insert(path.clone());
+    Shared(path)
+}
+
+impl Shared {
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        SHARED.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+    }
 }
 
 /// Returns the paths that the agent's owner has granted, or listed in its environment.
@@ -89,7 +112,7 @@ pub fn for_program(program: PathBuf) -> Vec<PathBuf> {
 
 /// Returns a directory of programs and what they need of its surroundings. That is rarely the whole parent directory,
 /// which for `~/.cargo/bin` has credentials, and for a virtual environment may be a project.
-fn installation(bin: &Path) -> Vec<PathBuf> {
+pub fn installation(bin: &Path) -> Vec<PathBuf> {
     let own = |bin: &Path| {
         let mut paths = vec![bin.to_owned()];
         match bin.parent().filter(|prefix| !is_personal(prefix)) {
@@ -121,7 +144,12 @@ fn is_personal(folder: &Path) -> bool {
 pub fn resolve(paths: impl Iterator<Item = PathBuf>) -> Vec<String> {
     let mut hidden = Vec::from_iter(HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
     hidden.extend(REPLACED.map(PathBuf::from));
-    resolve_without(SYSTEM.split(' ').map(PathBuf::from).chain(paths), &hidden)
+    let shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let is_exempt = |path: &PathBuf| shared.contains(path) && hidden.iter().any(|hidden| path.starts_with(hidden));
+    let (exempt, paths): (BTreeSet<_>, BTreeSet<_>) = paths.partition(is_exempt);
+    let mut found = resolve_without(SYSTEM.split(' ').map(PathBuf::from).chain(paths), &hidden);
+    found.extend(exempt.into_iter().filter_map(|path| path.into_os_string().into_string().ok()));
+    found
 }
 
 fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> Vec<String> {

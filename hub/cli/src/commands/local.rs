@@ -198,13 +198,14 @@ fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> R
 pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
     init_logging("warn", global.verbose);
     let output = global.output;
+    let pythons = agent::pythons(&options.python)?;
     block(async move {
         let context_name = dev_context(global.context.as_deref()).await?;
         let shutdown = signal::shutdown().map_err(anyhow::Error::from)?;
         tokio::pin!(shutdown);
         let running = tokio::select! { biased;
             () = &mut shutdown => return Ok(0),
-            running = Dev::start(&options, &context_name) => {
+            running = Dev::start(&options, &pythons, &context_name) => {
                 running.map_err(|error| hub::startup_failure(error, "NODE", &options.data))?
             }
         };

@@ -3,6 +3,7 @@
 use crate::fail::Failure;
 use crate::output;
 use clap::Args;
+use forge_agent::interpreters::Python;
 use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
@@ -97,6 +98,9 @@ pub struct Commands {
     /// Run commands even if this machine cannot confine them; they can then access everything that their user can
     #[arg(long, requires = "allow_commands")]
     allow_unconfined: bool,
+    /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
+    #[arg(long, value_name = "PATH", requires = "allow_commands")]
+    python: Vec<PathBuf>,
     /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
@@ -113,9 +117,17 @@ fn project(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.into()).ok_or("expected a project's ID or name")
 }
 
+/// Checks the values of `--python`.
+///
+/// # Errors
+/// A usage error that names the interpreter.
+pub fn pythons(programs: &[PathBuf]) -> Result<Vec<Python>, Failure> {
+    Python::probe_all(programs).map_err(|error| Failure::usage(format!("invalid `--python`: {error}")))
+}
+
 impl Commands {
     /// # Errors
-    /// A usage error if there are too many projects, or a path does not exist.
+    /// A usage error if there are too many projects, a path does not exist, or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
         let Commands { allow_commands: projects, allow_network: network, allow_unconfined: unconfined, .. } = self;
         if projects.len() > WORDS_MAX {
@@ -128,6 +140,7 @@ impl Commands {
         config.commands = CommandConsent { projects, network, unconfined };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.skips_command_sandbox = self.no_command_sandbox;
+        config.pythons = pythons(&self.python)?;
         Ok(())
     }
 }

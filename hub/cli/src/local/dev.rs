@@ -4,6 +4,7 @@ use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
 use crate::fail::Failure;
 use anyhow::{Context, Result, anyhow};
+use forge_agent::interpreters::Python;
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
@@ -49,6 +50,9 @@ pub struct DevOptions {
     /// Run commands even if this machine cannot confine them; they can then access everything that their user can
     #[arg(long)]
     pub allow_unconfined: bool,
+    /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
+    #[arg(long, value_name = "PATH")]
+    pub python: Vec<PathBuf>,
     /// Data directory; state is kept across restarts
     #[arg(long, default_value = "./.forge-dev")]
     pub data: PathBuf,
@@ -79,11 +83,11 @@ pub struct Dev {
 
 impl Dev {
     /// Starts the cluster in the data directory, creating it if necessary. `context` is the name of the context
-    /// that its URL and key will be saved to.
+    /// that its URL and key will be saved to, and `pythons` are the interpreters of `--python`.
     ///
     /// # Errors
     /// Fails if a node or an agent cannot start.
-    pub async fn start(options: &DevOptions, context: &str) -> Result<Dev> {
+    pub async fn start(options: &DevOptions, pythons: &[Python], context: &str) -> Result<Dev> {
         private_folder(&options.data).with_context(|| format!("creating {}", options.data.display()))?;
         forge_agent::runner::hide(&options.data);
         let mut nodes = vec![start_node(options, 0, None).await?];
@@ -97,7 +101,7 @@ impl Dev {
         client.get("/v1/cluster").await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
-        let agents = start_agents(options, &client, &state.project).await?;
+        let agents = start_agents(options, &client, &state.project, pythons).await?;
         let ready = Ready {
             context: context.into(),
             url: nodes[0].url(),
@@ -187,7 +191,12 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     Ok(state)
 }
 
-async fn start_agents(options: &DevOptions, client: &Client, project: &str) -> Result<Vec<AgentHandle>> {
+async fn start_agents(
+    options: &DevOptions,
+    client: &Client,
+    project: &str,
+    pythons: &[Python],
+) -> Result<Vec<AgentHandle>> {
     let fleet = Fleet::default();
     let mut agents = Vec::new();
     for number in 1..=options.agents {
@@ -207,6 +216,7 @@ async fn start_agents(options: &DevOptions, client: &Client, project: &str) -> R
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
             config.commands = CommandConsent { projects, network: true, unconfined };
+            config.pythons = pythons.to_vec();
             config.gpu = forge_agent::capabilities::nvidia_gpus();
         }
         agents.push(fleet.start(config).await?);
