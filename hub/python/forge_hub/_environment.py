@@ -1,13 +1,43 @@
-"""Finds what a pickle needs on a worker: local modules to ship, and installed distributions to pin."""
+"""Finds what a pickle needs on a worker: local modules to ship, and installed distributions to pin.
+
+The search starts from the modules that the pickle refers to. `pip freeze` and `sys.modules` would add Jupyter, and
+packages that no index has.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import dis
+import functools
+import importlib.util
+import os
+import pickle
+import re
 import sys
-from collections.abc import Iterable
+import time
+import types
+import warnings
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import cloudpickle
+
+from ._distributions import Distribution, installed, is_installed
+from .errors import ForgeWarning, InvalidRequestError
+
+#: Limits for all local modules of a call together.
+FILES_MAX = 10_000
+BYTES_MAX = 64 << 20
+#: A package's files other than code are shipped up to this size.
+DATA_FILE_BYTES_MAX = 1 << 20
+
+# A file this recent can change again without a new timestamp, on file systems with coarse ones.
+_SETTLE_NS = 2 * 10**9
+_CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
+_STANDARD_LIBRARY = os.path.dirname(dis.__file__) + os.sep
+# This package is on no index, and most of its imports are optional. These are not.
+_OWN_IMPORTS = ("blake3", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
 
 
 class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -16,6 +46,36 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: Any, imported: set[str]) -> None:
         super().__init__(file, protocol=5)
         self.imported = imported
+
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        kind = type(obj)
+        if reduced is not NotImplemented:
+            # It is pickled by value. The pickler will visit its globals, but not what it imports when it runs.
+            if kind is types.FunctionType:
+                self.imported.update(
+                    name or obj.__globals__.get("__package__") or "" for name in _imports(obj.__code__)
+                )
+        elif issubclass(kind, types.ModuleType):
+            self.imported.add(obj.__name__)
+        elif "<locals>" not in kind.__qualname__:
+            # Singletons and callables, such as `pandas.NA` and `scipy.special.erf`, are pickled as mere names.
+            self.imported.add(kind.__module__)
+            if callable(obj) and kind is not types.MethodType:
+                with contextlib.suppress(Exception):
+                    self.imported.add(str(pickle.whichmodule(obj, obj.__name__)))  # type: ignore[attr-defined]
+        return reduced
+
+
+@functools.lru_cache(maxsize=1024)
+def _imports(code: types.CodeType) -> frozenset[str]:
+    """Return the modules that some code imports, also in nested functions. A relative import gives an empty name."""
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    # An import's level is loaded two steps before it.
+    names = {
+        "" if steps[at - 2].argval else step.argval for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
+    }
+    return frozenset(names.union(*(_imports(inner) for inner in code.co_consts if isinstance(inner, types.CodeType))))
 
 
 @dataclass(frozen=True)
@@ -29,10 +89,175 @@ class Environment:
 
 
 def capture(imported: Iterable[str], *, pin: bool) -> Environment:
-    """Return what the modules in `imported` need. Without `pin`, installed packages are left to the agent."""
-    raise NotImplementedError
+    """Return what the modules in `imported` need, with local files as they are on disk now.
+
+    Parameters
+    ----------
+    imported : iterable of str
+        Module names, from a `RecordingPickler`. Those that cannot be found are skipped, as optional imports are.
+    pin : bool
+        Whether to include installed packages. Otherwise they are left to the agent or to the caller's own list.
+
+    Raises
+    ------
+    InvalidRequestError
+        If the local modules exceed `FILES_MAX` or `BYTES_MAX`, or cannot be read.
+    """
+    search = _Search(pin)
+    try:
+        search.run(imported)
+    except OSError as error:
+        raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
+    pins = sorted(found.pin for found in search.distributions if found.pin)
+    return Environment(dict(sorted({**search.files, **_cloudpickle_files()}.items())), pins)
 
 
 def python_version() -> str:
     """Return the version of this interpreter as a job states it, such as `3.11`."""
     return f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+class _Search:
+    """Follows the imports of local modules, and the dependencies of distributions."""
+
+    def __init__(self, pin: bool) -> None:
+        self.files: dict[str, bytes] = {}
+        self.distributions: set[Distribution] = set()
+        self._pin = pin
+        self._pending: list[str] = []
+        self._bytes = 0
+
+    def run(self, imported: Iterable[str]) -> None:
+        seen = {"", "__main__", "__mp_main__", "cloudpickle"}
+        self._pending.extend(imported)
+        while self._pending:
+            name = str(self._pending.pop()).partition(".")[0]
+            if name not in seen:
+                seen.add(name)
+                for location in _locations(name):
+                    self._visit(name, location)
+
+    def _visit(self, name: str, location: str) -> None:
+        if not is_installed(location):
+            if location.startswith(_STANDARD_LIBRARY) or "/lib-dynload/" in location:
+                return
+        elif not self._pin:
+            return
+        if name == __package__:
+            self._ship(name, location)
+            self._pending.extend(_OWN_IMPORTS)
+        elif is_installed(location) and (providers := installed().by_module.get(name)):
+            for provider in providers:
+                self._require(provider)
+            if not all(provider.pin for provider in providers):
+                self._ship(name, location)
+        else:
+            for path, file in self._ship(name, location):
+                if path.endswith(".py") and "/tests/" not in path:
+                    self._pending.extend(file.imports)
+
+    def _require(self, distribution: Distribution) -> None:
+        if distribution in self.distributions or distribution.name == "forge-hub":
+            return
+        self.distributions.add(distribution)
+        if not distribution.pin:
+            self._pending.extend(distribution.modules)
+        for dependency in filter(None, map(installed().by_name.get, distribution.dependencies)):
+            self._require(dependency)
+
+    def _ship(self, name: str, location: str) -> list[tuple[str, _File]]:
+        shipped = []
+        for path, source in _module_files(name, location):
+            status = os.stat(source)
+            if status.st_size > DATA_FILE_BYTES_MAX and not _CODE.search(path):
+                message = f"{source} is not shipped with `{name}`, because it exceeds {DATA_FILE_BYTES_MAX >> 20} MiB"
+                warnings.warn(f"{message}; pass its contents as an argument", ForgeWarning, stacklevel=1)
+            elif path not in self.files:
+                self._bytes += status.st_size
+                if self._bytes > BYTES_MAX or len(self.files) >= FILES_MAX:
+                    raise InvalidRequestError(
+                        f"with `{name}` ({location}), local modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
+                        "modules-too-large",
+                        ["move data out of the package, or install it from an index and list it in `packages=`"],
+                    )
+                file = _read(source, status)
+                self.files[path] = file.contents
+                shipped.append((path, file))
+        return shipped
+
+
+def _locations(name: str) -> list[str]:
+    """Return the file or the folders of a top-level module, without importing it."""
+    try:
+        spec = importlib.util.find_spec(name)
+    except (ImportError, ValueError):
+        return []
+    if spec is None:
+        return []
+    found = spec.submodule_search_locations or ([spec.origin] if spec.has_location and spec.origin else [])
+    # Import hooks, such as those of editable installs, add entries that are not paths.
+    return [os.path.abspath(location) for location in found if os.path.exists(location)]
+
+
+def _module_files(name: str, location: str) -> Iterator[tuple[str, str]]:
+    """Yield the path on the worker and the path here of each file of a top-level module."""
+    if not os.path.isdir(location):
+        yield f"{name}.{os.path.basename(location).partition('.')[2] or 'py'}", location
+        return
+    # Any folder can be imported as a namespace package, so there only code counts as part of it.
+    pending = [(name, location, False)]
+    while pending:
+        prefix, folder, is_package = pending.pop()
+        with os.scandir(folder) as listing:
+            entries = {entry.name: entry for entry in listing if not entry.name.startswith(".")}
+        if "pyvenv.cfg" in entries or "conda-meta" in entries:
+            continue
+        is_package = is_package or "__init__.py" in entries
+        for entry in entries.values():
+            path = f"{prefix}/{entry.name}"
+            if entry.is_file() and (is_package or _CODE.search(path)):
+                yield path, entry.path
+            elif entry.is_dir() and entry.name != "__pycache__" and (is_package or entry.name.isidentifier()):
+                pending.append((path, entry.path, is_package))
+
+
+@dataclass
+class _File:
+    version: tuple[int, ...]
+    contents: bytes
+
+    @functools.cached_property
+    def imports(self) -> frozenset[str]:
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                return _imports(compile(self.contents, "<module>", "exec", dont_inherit=True))
+        except (SyntaxError, ValueError):
+            # If the worker imports this file, it reports the error.
+            return frozenset()
+
+
+_files: dict[str, _File] = {}
+
+
+def _read(path: str, status: os.stat_result) -> _File:
+    version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    if (known := _files.get(path)) and known.version == version:
+        return known
+    is_settled = time.time_ns() - status.st_ctime_ns > _SETTLE_NS
+    with open(path, "rb") as stream:
+        file = _File(version if is_settled else (), stream.read())
+    if known and known.contents == file.contents:
+        known.version = file.version
+        return known
+    if len(_files) >= FILES_MAX:
+        _files.clear()
+    _files[path] = file
+    return file
+
+
+@functools.cache
+def _cloudpickle_files() -> dict[str, bytes]:
+    """Return the files of this cloudpickle, because only the same version is sure to load its pickles."""
+    files = _module_files("cloudpickle", os.path.dirname(cloudpickle.__file__))
+    return {path: _read(source, os.stat(source)).contents for path, source in files}
