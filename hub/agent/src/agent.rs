@@ -187,6 +187,7 @@ impl Host for LocalHost {
 
     fn save_session(&mut self, welcome: &Welcome) {
         epoch_file::save(&self.folder, welcome.epoch);
+        self.work.incarnation = welcome.incarnation;
         if self.stored.incarnation != welcome.incarnation {
             if self.stored.position > 0 || welcome.position > 0 {
                 tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
@@ -235,7 +236,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
     let capabilities = capabilities::detect(&config);
     if !capabilities.commands.projects.is_empty() {
-        crate::executors::command::register(&mut config);
+        crate::executors::register_tasks(&mut config);
     }
     let work = Work::new(&config, capabilities.resources(slots), running_file, fleet.pool(), Arc::new(blobs));
     let memory_mib = config.memory_bytes >> 20;

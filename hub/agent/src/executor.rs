@@ -1,6 +1,6 @@
 //! The interface between the agent and the code that runs each kind of shard.
 
-use crate::attempt::Attempt;
+use crate::attempt::{Attempt, Placement};
 use crate::blobs::ShardBlobs;
 use crate::executors::{BUILT_IN, Kernel};
 use crate::report::Report;
@@ -58,6 +58,10 @@ pub trait Executor: Send + Sync + 'static {
         false
     }
 
+    /// Is called before a shard of another executor starts. An executor that keeps anything between its shards has to fit
+    /// that into `room`. May block.
+    fn make_room(&self, _room: Resources) {}
+
     /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
     ///
     /// # Errors
@@ -93,10 +97,15 @@ impl Checkpoints {
 }
 
 impl ShardHost {
-    pub(crate) fn new(resources: Resources, blobs: Option<ShardBlobs>, checkpoints: Checkpoints) -> ShardHost {
+    pub(crate) fn new(
+        resources: Resources,
+        placement: Placement,
+        blobs: Option<ShardBlobs>,
+        checkpoints: Checkpoints,
+    ) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
-        let attempt = Some(Arc::new(Attempt::new(checkpoints.lease, blobs)));
+        let attempt = Some(Arc::new(Attempt::new(checkpoints.lease, blobs).placed(placement)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 
@@ -175,6 +184,11 @@ impl Registry {
     /// Returns the kinds that have an executor, sorted and deduplicated.
     pub(crate) fn kinds(&self) -> Vec<String> {
         BTreeSet::from_iter(self.0.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
+    }
+
+    /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.
+    pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, room: Resources) {
+        self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(room));
     }
 
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {

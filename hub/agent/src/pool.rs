@@ -1,6 +1,6 @@
 //! Compute threads, shared by all agents in a process.
 
-use crate::executor::{Executor, ShardHost};
+use crate::executor::{Executor, Registry, ShardHost};
 use crate::packs::{self, Finished, Member};
 use crate::report::Report;
 use forge_event::{JobId, LeaseId, ShardReportedFailed};
@@ -23,6 +23,8 @@ const DELAY_LOG2_MAX: u32 = 3;
 pub(crate) struct Task {
     pub lease: LeaseId,
     pub executor: Arc<dyn Executor>,
+    /// All executors of the agent.
+    pub registry: Arc<Registry>,
     pub payload: Vec<u8>,
     pub host: ShardHost,
     /// Has capacity for the maximum number of leases that an agent can hold.
@@ -63,6 +65,9 @@ impl Pool {
         let disk_full_count = self.disk_full_count.clone();
         self.spawn(move || {
             let started = tokio::time::Instant::now();
+            if let Some(attempt) = task.host.attempt() {
+                task.registry.make_room_for(&task.executor, attempt.placement().room);
+            }
             let result = run(&task);
             delay_if_disk_full(&task, &result, &disk_full_count);
             let report = result.and_then(|result| finish(&task, result, started));

@@ -1,6 +1,7 @@
 //! One agent's queued and running shards.
 
 use crate::activity::{FailureLog, ShardCounts};
+use crate::attempt::Placement;
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::config::AgentConfig;
 use crate::executor::{Checkpoints, Registry, ShardHost};
@@ -9,7 +10,7 @@ use crate::pool::{Pool, Task};
 use crate::report::Report;
 use crate::running_file::RunningFile;
 use crate::session::ShardEvent;
-use forge_event::{LeaseId, Resources, ShardReportedFailed};
+use forge_event::{EventIndex, LeaseId, Resources, ShardReportedFailed};
 use forge_kernels::host::Stop;
 use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, HAND_BACK_AFTER_MS, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
@@ -22,7 +23,9 @@ use tokio::time::Instant;
 
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
-    registry: Registry,
+    registry: Arc<Registry>,
+    /// That of the latest session.
+    pub incarnation: EventIndex,
     pool: Pool,
     /// The kinds that the agent's owner accepts; empty means all.
     kinds: Vec<String>,
@@ -57,7 +60,8 @@ impl Work {
     ) -> Work {
         let (report_sender, reports) = mpsc::channel(PRESENTED_MAX);
         Work {
-            registry: config.registry.clone(),
+            registry: Arc::new(config.registry.clone()),
+            incarnation: EventIndex::default(),
             pool,
             kinds: config.kinds.clone(),
             queue: RunQueue::new(capacity),
@@ -227,11 +231,16 @@ impl Work {
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
-            let host = ShardHost::new(assign.resources, blobs, checkpoints);
+            // Shards that start at the same time cannot tell which GPUs the others will free, so each frees all that it can.
+            let free = self.queue.free();
+            let room = if assign.resources.gpus > 0 { Resources { gpus: 0, ..free } } else { free };
+            let placement = Placement { incarnation: self.incarnation, project: assign.project, room };
+            let host = ShardHost::new(assign.resources, placement, blobs, checkpoints);
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(Task {
                 lease: assign.lease,
                 executor: executor.clone(),
+                registry: self.registry.clone(),
                 payload: assign.payload,
                 host,
                 reports: self.report_sender.clone(),

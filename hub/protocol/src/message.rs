@@ -172,6 +172,8 @@ pub struct HubAddress {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Assign {
     pub lease: LeaseId,
+    /// The project of the job. An agent never lets a process that has run one project's code serve another.
+    pub project: ProjectId,
     pub kind: String,
     pub adapter_version: u16,
     /// What the shard may use. The agent starts it only once this much is free. More cores than the agent

@@ -68,6 +68,11 @@ impl RunQueue {
         running.is_some_and(|(lease, _)| lease.job == job) || self.waiting.iter().any(|assign| assign.lease.job == job)
     }
 
+    /// Returns what the running shards have not reserved.
+    pub fn free(&self) -> Resources {
+        self.free
+    }
+
     /// Returns the share of the cores that are in use.
     pub fn load_permille(&self) -> u16 {
         (1000 - self.free.cores * 1000 / self.capacity.cores.max(1)) as u16
@@ -87,6 +92,7 @@ mod tests {
         let resources = Resources { cores, ..Resources::one_core(memory_bytes) };
         Assign {
             lease: lease(number),
+            project: forge_event::ProjectId(1),
             kind: "null".into(),
             adapter_version: 1,
             resources,

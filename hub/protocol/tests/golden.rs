@@ -80,6 +80,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
     let assign = Assign {
         resources: forge_event::Resources::one_core(1 << 30),
         lease: lease(),
+        project: ProjectId(3),
         kind: "null".into(),
         adapter_version: 1,
         may_hand_back: true,

@@ -233,6 +233,7 @@ impl Rig {
                 Action::Open(lease) => {
                     let assign = Assign {
                         may_hand_back: false,
+                        project: ProjectId(1),
                         lease,
                         kind: "null".into(),
                         adapter_version: 1,

@@ -56,6 +56,7 @@ impl JobCache {
             |world: &World| Some(world.scheduler.leases().find(agent, lease)?.reserved == Resources::NONE);
         Some(Assign {
             lease,
+            project: job.submitted.project,
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
             resources,

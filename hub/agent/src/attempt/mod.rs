@@ -4,7 +4,7 @@
 //!
 //! 1. finds its [`Attempt`] with [`Attempt::of`],
 //! 2. calls [`Attempt::capture`] before it starts the program, and appends what that prints to the [`Logs`],
-//! 3. calls [`Attempt::attach`] with the output files, and
+//! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a large value, and
 //! 4. returns an encoded `TaskResult` that has no logs and no outputs.
 //!
 //! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
@@ -15,7 +15,7 @@ pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
 
 use crate::blobs::ShardBlobs;
-use forge_event::LeaseId;
+use forge_event::{EventIndex, LeaseId, ProjectId, Resources};
 use forge_kernels::host::Host;
 use std::fs::File;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -24,9 +24,21 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 #[derive(Debug)]
 pub struct Attempt {
     lease: LeaseId,
+    placement: Placement,
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
     outputs: Mutex<Vec<OutputFile>>,
+    value: Mutex<Option<Contents>>,
+}
+
+/// What an executor needs to know if it keeps processes between shards.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Placement {
+    /// A project's ID is unique only within one incarnation of its cluster.
+    pub incarnation: EventIndex,
+    pub project: ProjectId,
+    /// What such processes may hold while this shard runs.
+    pub room: Resources,
 }
 
 /// A file that a task has produced.
@@ -38,7 +50,7 @@ pub struct OutputFile {
     pub contents: Contents,
 }
 
-/// The contents of an [`OutputFile`].
+/// The contents of an [`OutputFile`], or a task's value.
 #[derive(Debug)]
 pub enum Contents {
     Bytes(Vec<u8>),
@@ -60,7 +72,16 @@ impl Contents {
 
 impl Attempt {
     pub fn new(lease: LeaseId, blobs: Option<ShardBlobs>) -> Attempt {
-        Attempt { lease, blobs, logs: OnceLock::new(), outputs: Mutex::default() }
+        let (placement, logs) = (Placement::default(), OnceLock::new());
+        Attempt { lease, placement, blobs, logs, outputs: Mutex::default(), value: Mutex::default() }
+    }
+
+    pub fn placed(self, placement: Placement) -> Attempt {
+        Attempt { placement, ..self }
+    }
+
+    pub fn placement(&self) -> Placement {
+        self.placement
     }
 
     /// Returns the attempt of a shard that runs on an agent.
@@ -91,6 +112,16 @@ impl Attempt {
     /// Sets the task's output files, in the order in which its result lists them.
     pub fn attach(&self, outputs: Vec<OutputFile>) {
         *self.outputs.lock().unwrap_or_else(PoisonError::into_inner) = outputs;
+    }
+
+    /// Sets the value of a task, if it is too large to be inline.
+    pub fn attach_value(&self, value: Contents) {
+        *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+    }
+
+    /// Removes and returns the [attached](Attempt::attach_value) value.
+    pub fn take_value(&self) -> Option<Contents> {
+        self.value.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Removes and returns the [attached](Attempt::attach) files.

@@ -5,7 +5,10 @@ pub mod climate_pca;
 pub mod command;
 pub mod ffmpeg;
 pub mod null;
+pub mod python;
 
+use crate::config::AgentConfig;
+use crate::executor::Executor;
 use crate::runner;
 use forge_kernels::host::{Host, Stop};
 use std::path::Path;
@@ -23,9 +26,26 @@ pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("cat_model", forge_kernels::cat_model::run),
 ];
 
-/// Returns the names of the built-in kinds. Commands have no kernel, because their executor belongs to one agent.
+/// The kinds that run a client's own code. They have no kernel, because their executors belong to one agent.
+pub(crate) const TASK_KINDS: [&str; 2] = [forge_adapters::command::KIND, forge_adapters::python::KIND];
+
+/// Returns the names of the built-in kinds.
 pub fn kinds() -> Vec<&'static str> {
-    BUILT_IN.iter().map(|(kind, _)| *kind).chain([forge_adapters::command::KIND]).collect()
+    BUILT_IN.iter().map(|(kind, _)| *kind).chain(TASK_KINDS).collect()
+}
+
+/// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own.
+pub(crate) fn register_tasks(config: &mut AgentConfig) {
+    fn add(config: &mut AgentConfig, executor: impl Executor) {
+        if config.registry.find(executor.kind(), executor.version()).is_none() {
+            config.registry = config.registry.clone().with(executor);
+        }
+    }
+    let Some(sandbox) = command::sandbox(config) else { return };
+    let commands = command::Commands::new(config, sandbox);
+    let calls = python::Calls::new(config, &commands);
+    add(config, commands);
+    add(config, calls);
 }
 
 /// Readies the data directory of an agent that is starting: hides it from tasks, removes leftover scratch files and,

@@ -1,9 +1,9 @@
-//! Uploads the logs and output files of finished tasks, and adds their slices to the results. Everything here blocks.
+//! Uploads the logs, files and values of finished tasks, and adds their slices to the results. Everything here blocks.
 
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
 use crate::blobs::{ShardBlobs, UNREACHABLE, Upload};
 use crate::runner::split;
-use forge_adapters::command::{self, Output, Slice, TaskResult};
+use forge_adapters::command::{self, Output, Slice, TaskResult, TaskValue};
 use forge_event::limits::GRACE_MS_MAX;
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
@@ -17,8 +17,10 @@ use tokio::time::Instant;
 
 /// A task whose logs and files exceed this does not share a pack. It bounds the memory that a waiting result takes.
 pub(super) const SHARED_BYTES_MAX: u64 = 256 << 10;
-/// An output file of at least this size is a blob of its own.
+/// An output file or a value of at least this size is a blob of its own.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
+/// The name of a value in error messages.
+const VALUE: &str = "the task's value";
 
 /// A task whose program has ended, with what it has left to upload.
 #[derive(Debug)]
@@ -27,7 +29,8 @@ pub(crate) struct Finished {
     started: Instant,
     result: TaskResult,
     logs: Logs,
-    outputs: Vec<OutputFile>,
+    /// The output files, followed by the value if it is not inline. The two are stored alike.
+    files: Vec<OutputFile>,
     blobs: ShardBlobs,
 }
 
@@ -49,20 +52,32 @@ impl Finished {
     /// If the executor left something to upload although its shard is not a task.
     pub fn of(attempt: &Attempt, result: &[u8], started: Instant) -> Result<Option<Finished>, Fault> {
         let Some(logs) = attempt.logs().cloned() else { return Ok(None) };
-        let outputs = attempt.take_outputs();
-        if outputs.is_empty() && streams(&logs).iter().all(|log| log.written() == 0) {
+        let (outputs, value) = (attempt.take_outputs(), attempt.take_value());
+        if outputs.is_empty() && value.is_none() && streams(&logs).iter().all(|log| log.written() == 0) {
             return Ok(None);
         }
         let task = TaskResult::decode(result).zip(attempt.blobs().cloned());
-        let (result, blobs) = task.ok_or_else(|| Fault::new("not-a-task", "only a task can have logs and files"))?;
+        let (mut result, blobs) =
+            task.ok_or_else(|| Fault::new("not-a-task", "only a task can have logs and files"))?;
         blobs.close();
-        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, blobs }))
+        let output = |file: &OutputFile| Output {
+            path: file.path.clone(),
+            contents: Slice::default(),
+            executable: file.executable,
+        };
+        result.outputs = outputs.iter().map(output).collect();
+        let mut files = outputs;
+        if let Some(contents) = value {
+            result.value = Some(TaskValue::Stored(Slice::default()));
+            files.push(OutputFile { path: VALUE.into(), executable: false, contents });
+        }
+        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, files, blobs }))
     }
 
     /// Returns whether the task is small enough to share a pack.
     pub fn is_small(&self) -> bool {
         let logs = streams(&self.logs).map(kept_bytes).into_iter();
-        logs.chain(self.outputs.iter().map(|output| output.contents.bytes())).sum::<u64>() <= SHARED_BYTES_MAX
+        logs.chain(self.files.iter().map(|file| file.contents.bytes())).sum::<u64>() <= SHARED_BYTES_MAX
     }
 
     /// Reads the logs and files of a [small](Finished::is_small) task into memory.
@@ -88,7 +103,7 @@ impl Finished {
             place(&mut self.result, digest, 0);
             uploaded.insert(digest);
         }
-        for (output, OutputFile { path, contents, .. }) in self.result.outputs.iter_mut().zip(self.outputs) {
+        for (slice, OutputFile { path, contents, .. }) in file_slices(&mut self.result).zip(self.files) {
             if !is_large(&contents) {
                 continue;
             }
@@ -108,7 +123,7 @@ impl Finished {
                 Contents::File { file, bytes } => (digest, Upload::File { file: Arc::new(file), bytes }),
             };
             persist(&self.blobs, &digest, &upload, give_up_at)?;
-            output.contents.digest = digest;
+            slice.digest = digest;
         }
         Ok(self.result.encode())
     }
@@ -125,18 +140,16 @@ impl Finished {
             let omitted_bytes = omitted.end - omitted.start;
             (log.written() > 0).then_some(command::Log { kept, omitted_at: omitted.start, omitted_bytes })
         });
-        let outputs = self.outputs.iter().map(|OutputFile { path, executable, contents }| {
+        for (slice, OutputFile { contents, .. }) in file_slices(&mut self.result).zip(&self.files) {
             let bytes = contents.bytes();
-            let contents = if is_large(contents) { Slice { bytes, ..Slice::default() } } else { next(bytes) };
-            Output { path: path.clone(), contents, executable: *executable }
-        });
-        self.result.outputs = outputs.collect();
+            *slice = if is_large(contents) { Slice { bytes, ..Slice::default() } } else { next(bytes) };
+        }
         end
     }
 
     /// Returns the logs, and the files that are not large.
     fn packed_parts(&self) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
-        let small = self.outputs.iter().filter(|output| !is_large(&output.contents));
+        let small = self.files.iter().filter(|output| !is_large(&output.contents));
         let logs = streams(&self.logs).into_iter().flat_map(Log::parts);
         logs.chain(small.flat_map(|output| parts(&output.path, &output.contents)))
     }
@@ -164,12 +177,18 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
 
 /// Moves the slices that are in the pack to their final place.
 fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
-    let logs = result.stdout.iter_mut().chain(&mut result.stderr).map(|log| &mut log.kept);
-    let files = result.outputs.iter_mut().map(|output| &mut output.contents);
-    for slice in logs.chain(files.filter(|slice| slice.bytes < LARGE_BYTES_MIN)) {
+    let move_slice = |slice: &mut Slice| {
         *slice =
             if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };
-    }
+    };
+    result.stdout.iter_mut().chain(&mut result.stderr).map(|log| &mut log.kept).for_each(move_slice);
+    file_slices(result).filter(|slice| slice.bytes < LARGE_BYTES_MIN).for_each(move_slice);
+}
+
+/// Returns the slice for each of [`Finished::files`].
+fn file_slices(result: &mut TaskResult) -> impl Iterator<Item = &mut Slice> {
+    let value = if let Some(TaskValue::Stored(slice)) = &mut result.value { Some(slice) } else { None };
+    result.outputs.iter_mut().map(|output| &mut output.contents).chain(value)
 }
 
 /// Returns until when an upload is retried: for as long again as its task has taken, which is what giving up would cost.

@@ -1,4 +1,4 @@
-//! Packs: the logs and small output files of several tasks of one job, uploaded as one blob.
+//! Packs: the logs, small output files and small values of several tasks of one job, uploaded as one blob.
 //!
 //! A result refers to its slices of a pack, so it is sent only once the pack is stored. Until then it holds its lease,
 //! but no core.

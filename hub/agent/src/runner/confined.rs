@@ -1,6 +1,6 @@
 //! The confined process: gives up its privileges once, then runs one task after another.
 
-use super::message::{self, End, Order, Profile, Ready, Report};
+use super::message::{self, End, Profile, Ready, Report};
 use super::platform;
 use super::request::{Program, Task, on_path};
 use crate::executors::climate_pca;
@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, geteuid, getuid, setrlimit, wait};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -27,13 +27,13 @@ pub fn main() -> io::Result<()> {
     message::send(&supervisor, &ready)?;
     ready.map_err(io::Error::other)?;
     loop {
-        let Order { task, .. } = message::receive(&supervisor)?;
-        let report = match task {
+        let (order, channel) = message::receive_order(&supervisor)?;
+        let report = match order.task {
             Task::Probe => Report::new(End::Exited(0), false),
             Task::Netcdf4 { variable, first } => {
                 Report::new(End::Exited(climate_pca::read_in_sandbox(variable.as_deref(), first)), false)
             }
-            Task::Program(program) => run(&program, &profile)?,
+            Task::Program(program) => run(&program, channel, &profile)?,
         };
         message::send(&supervisor, &report)?;
     }
@@ -55,8 +55,9 @@ fn confine(profile: &Profile) -> io::Result<()> {
     Ok(())
 }
 
-fn run(program: &Program, profile: &Profile) -> io::Result<Report> {
-    let is_command = profile.commands.is_some();
+/// Runs a program. A worker has a `channel`, and is the runner's last task.
+fn run(program: &Program, channel: Option<OwnedFd>, profile: &Profile) -> io::Result<Report> {
+    let (is_command, is_worker) = (profile.commands.is_some(), channel.is_some());
     if is_command {
         // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
         for pipe in [io::stdout().as_fd(), io::stderr().as_fd()] {
@@ -64,9 +65,9 @@ fn run(program: &Program, profile: &Profile) -> io::Result<Report> {
         }
     }
     // A process group of its own keeps `kill 0`, with which scripts stop their children, away from the runner.
-    let child = match spawn(program, is_command && cfg!(target_os = "linux")) {
+    let child = match spawn(program, channel, is_command && cfg!(target_os = "linux")) {
         Ok(child) => Pid::from_child(&child),
-        Err(error) => return Ok(Report::new(End::NotExecuted(error.raw_os_error()), true)),
+        Err(error) => return Ok(Report::new(End::NotExecuted(error.raw_os_error()), !is_worker)),
     };
     // This process adopts the task's orphans, and has to reap them.
     let status = loop {
@@ -82,11 +83,11 @@ fn run(program: &Program, profile: &Profile) -> io::Result<Report> {
             other => break other.is_ok(),
         }
     };
-    Ok(Report::new(End::of(status), is_command && !has_children && platform::is_clean(profile)))
+    Ok(Report::new(End::of(status), is_command && !is_worker && !has_children && platform::is_clean(profile)))
 }
 
 /// Starts a program as `execvp` would. `Command` could do the search, but would then use `fork`, which is slower.
-fn spawn(program: &Program, is_group_leader: bool) -> Result<Child, Errno> {
+fn spawn(program: &Program, stdin: Option<OwnedFd>, is_group_leader: bool) -> Result<Child, Errno> {
     let path = if program.path.contains('/') {
         PathBuf::from(&program.path)
     } else {
@@ -94,11 +95,13 @@ fn spawn(program: &Program, is_group_leader: bool) -> Result<Child, Errno> {
         Path::new(".").join(on_path(&program.path, &search_path.1).next().ok_or(Errno::NOENT)?)
     };
     let start = |command: &mut Command| {
-        command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(Stdio::null());
+        let errno = |error: io::Error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL);
+        let stdin = stdin.as_ref().map_or(Ok(Stdio::null()), |stdin| stdin.try_clone().map(Stdio::from));
+        command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin.map_err(errno)?);
         if is_group_leader {
             command.process_group(0);
         }
-        command.spawn().map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
+        command.spawn().map_err(errno)
     };
     for _ in 0..BUSY_RETRIES_MAX {
         match start(Command::new(&path).arg0(&program.name)) {

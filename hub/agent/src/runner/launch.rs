@@ -94,7 +94,7 @@ impl Sandbox {
         let profile = Profile { isolation: self.isolation, limits, readable, input_inodes, commands: None };
         let files = [scratch.create(STDOUT)?, scratch.create(LOG)?];
         let mut runner = Runner::start(&self.program, scratch.base(), &profile, Some(files), &mut tick)?;
-        let order = Order { task, input_bytes: 0 };
+        let order = Order { task, input_bytes: 0, is_worker: false };
         outcome(runner.run(&order, &mut tick)?.end, &order.task, limits)
     }
 }

@@ -1,18 +1,23 @@
 //! The messages between the agent, a supervisor and a confined process.
 //!
 //! Each runner process has a socket to its parent as its standard input. It receives a [`Profile`] and answers with
-//! [`Ready`]. Then it answers each [`Order`] with a [`Report`].
+//! [`Ready`]. Then it answers each [`Order`] with a [`Report`], which a supervisor wraps in a [`Status`].
 
 use super::request::{Isolation, Limits, Task};
 use forge_adapters::encoding::{decode, encode};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
+use rustix::io::{Errno, FdFlags, fcntl_setfd, retry_on_intr};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
 use rustix::process::WaitStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -61,6 +66,37 @@ pub struct Order {
     pub task: Task,
     /// The size of the inputs that only this task has, which is added to the limit on scratch space.
     pub input_bytes: u64,
+    /// Whether the task is a worker. The order is then followed by a socket, which becomes its standard input.
+    pub is_worker: bool,
+}
+
+/// Asks the supervisor of a running worker for a [`Status`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Measure;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Status {
+    /// What the worker has used since the last status, and how long to wait before the next [`Measure`].
+    Running { usage: Usage, interval: Duration },
+    /// The usage in a worker's report also counts from the last status.
+    Ended(Report),
+}
+
+/// What a task's processes have used in some period.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// Counted in steps of 10 ms.
+    pub cpu_time: Duration,
+    /// The largest sample, or 0 if there was none.
+    pub peak_memory_bytes: u64,
+}
+
+impl Usage {
+    /// Extends the period by a later one.
+    pub fn add(&mut self, later: Usage) {
+        self.cpu_time += later.cpu_time;
+        self.peak_memory_bytes = self.peak_memory_bytes.max(later.peak_memory_bytes);
+    }
 }
 
 /// How a task ended.
@@ -122,9 +158,42 @@ pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::
     decode(&body).ok_or_else(|| io::Error::other("malformed message"))
 }
 
+/// Sends an order, and the socket of a worker, which this process then no longer has.
+pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) -> io::Result<()> {
+    send(socket, order)?;
+    let Some(channel) = channel else { return Ok(()) };
+    let (files, mut space) = ([channel.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    assert!(control.push(SendAncillaryMessage::ScmRights(&files)), "the buffer has room for one file");
+    retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty()))?;
+    Ok(())
+}
+
+/// Receives what [`send_order`] has sent.
+pub fn receive_order(socket: &UnixStream) -> io::Result<(Order, Option<OwnedFd>)> {
+    let order: Order = receive(socket)?;
+    if !order.is_worker {
+        return Ok((order, None));
+    }
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    retry_on_intr(|| recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty()))?;
+    let channel = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    });
+    let channel = channel.ok_or_else(|| io::Error::other("the worker's socket is missing"))?;
+    fcntl_setfd(&channel, FdFlags::CLOEXEC)?;
+    Ok((order, Some(channel)))
+}
+
 /// Waits at most `timeout` until one of `sources` can be read or is closed, and returns for which that is so.
 pub fn await_input(sources: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<Vec<bool>> {
-    let mut polled: Vec<PollFd<'_>> = sources.iter().map(|source| PollFd::new(source, PollFlags::IN)).collect();
+    await_events(sources.iter().map(|source| PollFd::new(source, PollFlags::IN)).collect(), timeout)
+}
+
+/// Like [`await_input`], for any events.
+pub fn await_events(mut polled: Vec<PollFd<'_>>, timeout: Duration) -> io::Result<Vec<bool>> {
     let timeout = Timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos() as _ };
     match poll(&mut polled, Some(&timeout)) {
         Ok(_) | Err(Errno::INTR) => Ok(polled.iter().map(|source| !source.revents().is_empty()).collect()),

@@ -11,8 +11,8 @@
 //! * The *confined process* gives up its privileges once, then runs each [`Task`] that it is sent.
 //!
 //! Together they are a *runner*. Both start with an empty environment. [`Sandbox::run`] starts a runner for a single
-//! task, and a `Workspace` keeps one for the commands of a job. The operating guide describes what each
-//! [`Isolation`] level guarantees.
+//! task, a `Workspace` keeps one for the commands of a job, and a `Worker` is a single task that serves many requests.
+//! The operating guide describes what each [`Isolation`] level guarantees.
 
 mod confined;
 mod input_space;
@@ -28,17 +28,19 @@ mod scratch;
 mod supervisor;
 pub(crate) mod tree;
 mod usage;
+mod worker;
 mod workspace;
 
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
-pub(crate) use message::{End, NOBODY, Report, USER};
+pub(crate) use message::{End, NOBODY, Report, USER, Usage};
 pub(crate) use process::{Observer, killed};
 pub use readable::{grant, hide};
 pub(crate) use request::on_path;
 pub use request::{Isolation, Limits, Program, Task};
 pub use scratch::Scratch;
 pub(crate) use scratch::{FOLDER, split, sweep};
+pub(crate) use worker::{Halt, Worker};
 pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
 
 use forge_kernels::host::Stop;

@@ -1,14 +1,14 @@
 //! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
 
 use super::SUPERVISE;
-use super::message::{self, NOBODY, Order, Profile, Ready, Report};
+use super::message::{self, NOBODY, Order, Profile, Ready, Report, Status};
 use forge_kernels::host::Stop;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use std::fs::File;
 use std::io::{self, PipeReader, Read};
 use std::net::Shutdown;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 /// How often [`Observer::tick`] is called at least.
-const TICK_INTERVAL: Duration = Duration::from_millis(20);
+pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a supervisor may take to kill its descendants.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
@@ -107,6 +107,12 @@ impl Runner {
             self.stop();
         }
         let report = report?;
+        self.drain(observer)?;
+        Ok(report)
+    }
+
+    /// Passes on all that is in the pipes.
+    pub fn drain(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         for stream in 0..self.pipes.len() {
             for _ in 0..FINAL_READS_MAX {
                 if !self.read(stream, observer)? {
@@ -114,11 +120,29 @@ impl Runner {
                 }
             }
         }
-        Ok(report)
+        Ok(())
     }
 
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         message::send(&self.socket, order).map_err(lost)?;
+        match self.status(observer)? {
+            Status::Ended(report) => Ok(report),
+            Status::Running { .. } => Err(lost(io::Error::other("unexpected message"))),
+        }
+    }
+
+    /// Returns the socket to the supervisor.
+    pub fn socket(&self) -> &UnixStream {
+        &self.socket
+    }
+
+    /// Returns the socket to the supervisor, then the pipes.
+    pub fn sources(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        [self.socket.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd))
+    }
+
+    /// Waits for the supervisor's next message.
+    pub fn status(&mut self, observer: &mut dyn Observer) -> Result<Status, Stop> {
         self.await_answer(observer)?;
         message::receive(&self.socket).map_err(|error| match self.stop() {
             Some(signal) => killed("the runner", signal),
@@ -129,16 +153,19 @@ impl Runner {
     /// Waits until the supervisor sends a message or exits.
     fn await_answer(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         loop {
-            let sources = Vec::from_iter([self.socket.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)));
-            let has_input = message::await_input(&sources, TICK_INTERVAL).map_err(lost)?;
+            let has_input = message::await_input(&Vec::from_iter(self.sources()), TICK_INTERVAL).map_err(lost)?;
             if has_input[0] {
                 return Ok(());
             }
-            for stream in (0..self.pipes.len()).filter(|stream| has_input[stream + 1]) {
-                self.read(stream, observer)?;
-            }
+            self.read_pipes(&has_input[1..], observer)?;
             observer.tick()?;
         }
+    }
+
+    /// Reads once from each pipe that has input.
+    pub fn read_pipes(&mut self, has_input: &[bool], observer: &mut dyn Observer) -> Result<(), Stop> {
+        let mut streams = (0..self.pipes.len()).filter(|stream| has_input[*stream]);
+        streams.try_for_each(|stream| self.read(stream, observer).map(drop))
     }
 
     /// Passes on what is in a pipe, and returns whether there was anything.
@@ -183,6 +210,6 @@ pub(crate) fn killed(name: &str, signal: i32) -> Stop {
     Stop::failed("killed", detail)
 }
 
-fn lost(error: io::Error) -> Stop {
+pub fn lost(error: io::Error) -> Stop {
     unavailable(format!("the runner exited without a report: {error}"))
 }

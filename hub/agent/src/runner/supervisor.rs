@@ -1,6 +1,6 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
-use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, TMP, WORK};
+use super::message::{self, Context, End, HOME, Measure, Order, Profile, Ready, Report, Status, TMP, Usage, WORK};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
 use std::io;
@@ -38,12 +38,17 @@ pub fn main() -> io::Result<()> {
     served
 }
 
+/// Returns how long to wait after a sample that took `cost`.
+pub fn sample_interval(cost: Duration) -> Duration {
+    (cost * SAMPLE_COST_FACTOR).clamp(INTERVAL, SLOW_INTERVAL_MAX)
+}
+
 /// The confined process.
 struct Confined {
     pid: Pid,
     socket: UnixStream,
     profile: Profile,
-    /// The CPU time of the tasks that have ended.
+    /// The CPU time that has been reported.
     cpu_time: Duration,
     is_reaped: bool,
 }
@@ -67,22 +72,23 @@ impl Confined {
         message::send(agent, &ready.unwrap_or_else(|error| Err(format!("the confined process failed: {error}"))))?;
         self.socket.set_read_timeout(Some(REPORT_DEADLINE))?;
         loop {
-            let report = self.run(&message::receive(agent)?, agent)?;
-            message::send(agent, &report)?;
+            let (order, channel) = message::receive_order(agent)?;
+            let report = self.run(&order, channel, agent)?;
+            message::send(agent, &Status::Ended(report.clone()))?;
             if !report.is_reusable {
                 return Ok(());
             }
         }
     }
 
-    fn run(&mut self, order: &Order, agent: &UnixStream) -> io::Result<Report> {
+    fn run(&mut self, order: &Order, channel: Option<OwnedFd>, agent: &UnixStream) -> io::Result<Report> {
         let start = Instant::now();
-        message::send(&self.socket, order)?;
+        message::send_order(&self.socket, order, channel)?;
         let mut peak_memory_bytes = 0;
         let Report { end, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
         let duration = start.elapsed();
         let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
-        let cpu_time = total.saturating_sub(std::mem::replace(&mut self.cpu_time, total));
+        let cpu_time = self.unreported(total);
         if !is_reusable {
             self.kill();
         }
@@ -94,22 +100,34 @@ impl Confined {
         Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_reusable })
     }
 
+    /// Returns the part of the `total` CPU time that has not been reported yet.
+    fn unreported(&mut self, total: Duration) -> Duration {
+        // The total dips while a process is being reaped.
+        let total = total.max(self.cpu_time);
+        total - std::mem::replace(&mut self.cpu_time, total)
+    }
+
     /// Waits until the task ends, a limit is exceeded or the agent closes its socket.
+    ///
+    /// A worker is idle most of the time, so it is sampled slowly unless the agent asks for more.
     fn watch(&mut self, order: &Order, agent: &UnixStream, peak_memory_bytes: &mut u64) -> io::Result<Report> {
         let (start, limits) = (Instant::now(), self.profile.limits);
         let has_shared_memory = self.profile.commands.is_some() && self.profile.isolation.has_namespaces();
-        let (mut scratch_due, mut interval) = (start + SCRATCH_INTERVAL, INTERVAL);
+        // A worker's files are checked with each sample if that is cheap, so that the call that wrote them is blamed.
+        let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
+        let (mut scratch_due, mut interval) = (start + scratch_interval, INTERVAL);
         loop {
-            let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], interval)?;
+            let timeout = if order.is_worker { SLOW_INTERVAL_MAX } else { interval };
+            let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
             if has_input[0] {
-                return Err(io::Error::other("the agent abandoned the task"));
+                message::receive::<Measure>(agent).map_err(|_| io::Error::other("the agent abandoned the task"))?;
             }
             if has_input[1] {
                 return message::receive(&self.socket).or_else(|_| Ok(Report::new(self.reap()?, false)));
             }
             let sampled = Instant::now();
             *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid));
-            interval = (sampled.elapsed() * SAMPLE_COST_FACTOR).clamp(INTERVAL, SLOW_INTERVAL_MAX);
+            interval = sample_interval(sampled.elapsed());
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
@@ -121,7 +139,12 @@ impl Confined {
                 if self.exceeds_scratch(order) {
                     return Ok(Report::new(End::ScratchExceeded, false));
                 }
-                scratch_due = walked + SCRATCH_INTERVAL.max(walked.elapsed() * SAMPLE_COST_FACTOR);
+                scratch_due = walked + scratch_interval.max(walked.elapsed() * SAMPLE_COST_FACTOR);
+            }
+            if has_input[0] {
+                let cpu_time = self.unreported(usage::cpu_time(self.pid));
+                let usage = Usage { cpu_time, peak_memory_bytes: std::mem::take(peak_memory_bytes) };
+                message::send(agent, &Status::Running { usage, interval })?;
             }
         }
     }

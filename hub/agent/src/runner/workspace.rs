@@ -184,11 +184,16 @@ impl Workspace {
 
     /// Returns the runner, and starts another if the last task has ended it.
     fn runner(&mut self, observer: &mut dyn Observer) -> Result<&mut Runner, Stop> {
-        let runner = match self.runner.take().filter(Runner::is_alive) {
-            Some(runner) => runner,
-            None => Runner::start(self.sandbox.program(), &self.path, &self.profile, None, observer)?,
-        };
+        let runner = self.take_runner(observer)?;
         Ok(self.runner.insert(runner))
+    }
+
+    /// Gives up the runner, which must be dropped before the workspace.
+    pub(super) fn take_runner(&mut self, observer: &mut dyn Observer) -> Result<Runner, Stop> {
+        match self.runner.take().filter(Runner::is_alive) {
+            Some(runner) => Ok(runner),
+            None => Runner::start(self.sandbox.program(), &self.path, &self.profile, None, observer),
+        }
     }
 
     /// Returns the working, home and temporary directories, as a task sees them.
@@ -216,7 +221,7 @@ impl Workspace {
     /// # Errors
     /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
     pub fn run(&mut self, program: Program, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        let order = Order { task: Task::Program(program), input_bytes: self.own_input_bytes };
+        let order = Order { task: Task::Program(program), input_bytes: self.own_input_bytes, is_worker: false };
         self.runner(observer)?.run(&order, observer)
     }
 

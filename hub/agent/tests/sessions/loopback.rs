@@ -182,6 +182,7 @@ fn lease(shard: ShardIndex) -> LeaseId {
 fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
     Assign {
         lease: lease(shard),
+        project: ProjectId(1),
         kind: kind.into(),
         adapter_version: forge_projections::Adapters::newest(&forge_adapters::Registry, kind)
             .map_or(1, |a| a.version()),

@@ -286,6 +286,7 @@ impl Fleet {
                 let (kind, resources) = (marked::KIND.into(), self.jobs[&lease.job].shards.needs);
                 let assign = Assign {
                     lease,
+                    project: PROJECT,
                     kind,
                     adapter_version: 1,
                     resources,

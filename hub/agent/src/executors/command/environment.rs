@@ -2,7 +2,7 @@
 
 use super::gpus;
 use crate::runner::{self, Program, Workspace, readable, tree};
-use forge_adapters::command::{Invocation, check_path};
+use forge_adapters::command::check_path;
 use forge_event::LeaseId;
 use forge_kernels::host::Stop;
 use rustix::io::Errno;
@@ -58,9 +58,14 @@ impl Environment {
         Environment { launcher, variables }
     }
 
+    /// Returns the agent's `PATH`.
+    pub fn search_path(&self) -> &str {
+        &self.variables["PATH"]
+    }
+
     /// Looks up a name on the agent's `PATH`.
     fn find(&self, name: &str) -> Option<PathBuf> {
-        runner::on_path(name, &self.variables["PATH"]).next()
+        runner::on_path(name, self.search_path()).next()
     }
 
     /// Returns what a task may read whose program has this `name` on the `PATH`.
@@ -73,7 +78,8 @@ impl Environment {
     /// Returns how to start a task. The job's own variables take precedence, except for its choice of GPUs.
     pub fn program(
         &self,
-        invocation: &Invocation,
+        argv: &[String],
+        own_variables: &[(String, String)],
         lease: LeaseId,
         cores: u32,
         visible_gpus: String,
@@ -82,14 +88,14 @@ impl Environment {
         let mut variables = self.variables.clone();
         variables.extend(THREAD_COUNTS.map(|name| (name.to_owned(), cores.to_string())));
         variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
-        variables.extend(invocation.env.iter().cloned());
+        variables.extend(own_variables.iter().cloned());
         let assigned = [
             ("FORGE_JOB", lease.job.to_string()),
             ("FORGE_ATTEMPT", lease.attempt.to_string()),
             (gpus::VARIABLE, visible_gpus),
         ];
         variables.extend(assigned.map(|(name, value)| (name.to_owned(), value)));
-        let mut words = self.launcher.iter().chain(&invocation.argv).cloned();
+        let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();
         let environment = variables.into_iter().collect();
         Program { path: name.clone(), name, arguments: words.collect(), environment, readable: Vec::new() }

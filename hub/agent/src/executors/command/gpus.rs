@@ -3,7 +3,7 @@
 use crate::capabilities::gpu_model;
 use forge_kernels::host::Stop;
 use std::fs;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Where CUDA looks up the hardware.
 pub const READABLE: [&str; 4] = ["/sys/bus", "/sys/class", "/sys/devices", "/sys/module"];
@@ -21,27 +21,27 @@ struct Gpu {
     model: String,
 }
 
-/// The GPUs of an agent that are not in use, sorted.
-#[derive(Debug)]
-pub struct Gpus(Mutex<Vec<Gpu>>);
+/// The GPUs of an agent that are not in use, sorted. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Gpus(Arc<Mutex<Vec<Gpu>>>);
 
 /// The GPUs of one task. Dropping it frees them.
 #[derive(Debug)]
-pub struct Assigned<'a> {
+pub struct Assigned {
     gpus: Vec<Gpu>,
-    owner: &'a Gpus,
+    owner: Gpus,
 }
 
 impl Gpus {
     /// Finds the GPUs that an agent has `offered`, as in `a100:4:80GiB`.
     pub fn detect(offered: Option<&str>) -> Gpus {
-        let Some(offered) = offered.map(forge_event::Gpus::of) else { return Gpus(Mutex::default()) };
+        let Some(offered) = offered.map(forge_event::Gpus::of) else { return Gpus::default() };
         let mut folders = Vec::from_iter(fs::read_dir(DRIVER_FOLDER).into_iter().flatten().flatten().map(|e| e.path()));
         folders.sort();
         let installed = folders.iter().filter_map(|gpu| parse(&fs::read_to_string(gpu.join("information")).ok()?));
         // A batch system denies access to the GPUs of other jobs.
         let accessible = installed.filter(|gpu| fs::File::open(&gpu.device).is_ok()).collect();
-        Gpus(Mutex::new(select(accessible, offered, std::env::var(VARIABLE).ok().as_deref())))
+        Gpus(Arc::new(select(accessible, offered, std::env::var(VARIABLE).ok().as_deref()).into()))
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<Gpu>> {
@@ -50,7 +50,7 @@ impl Gpus {
 
     /// # Errors
     /// `gpu-unavailable` if the agent offers more GPUs than it has.
-    pub fn assign(&self, count: u32) -> Result<Assigned<'_>, Stop> {
+    pub fn assign(&self, count: u32) -> Result<Assigned, Stop> {
         let mut free = self.free();
         if free.len() < count as usize {
             let detail = format!(
@@ -59,11 +59,11 @@ impl Gpus {
             );
             return Err(Stop::failed("gpu-unavailable", detail));
         }
-        Ok(Assigned { gpus: free.drain(..count as usize).collect(), owner: self })
+        Ok(Assigned { gpus: free.drain(..count as usize).collect(), owner: self.clone() })
     }
 }
 
-impl Assigned<'_> {
+impl Assigned {
     /// Returns the value of [`VARIABLE`].
     ///
     /// CUDA numbers only the GPUs that it can open. In a sandbox those are just the task's, so they count from 0.
@@ -81,7 +81,7 @@ impl Assigned<'_> {
     }
 }
 
-impl Drop for Assigned<'_> {
+impl Drop for Assigned {
     fn drop(&mut self) {
         let mut free = self.owner.free();
         free.append(&mut self.gpus);
@@ -131,7 +131,7 @@ mod tests {
             format!("Model: \t\t NVIDIA {model}\nIRQ: 9\nGPU UUID: \t GPU-{at}f\nDevice Minor: \t {}\n", 7 - at)
         };
         let installed = models.iter().enumerate().map(information).filter_map(|text| parse(&text)).collect();
-        Gpus(Mutex::new(select(installed, forge_event::Gpus::of(offered), visible)))
+        Gpus(Arc::new(select(installed, forge_event::Gpus::of(offered), visible).into()))
     }
 
     #[test]

@@ -3,44 +3,34 @@
 //! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
 
 mod environment;
-mod gpus;
+pub(super) mod gpus;
 mod idle;
 mod outputs;
+mod sandboxes;
+
+pub(super) use sandboxes::Sandboxes;
 
 use crate::attempt::{Attempt, Log, Logs, Stream};
 use crate::config::AgentConfig;
 use crate::executor::Executor;
-use crate::runner::{
-    self, Access, End, InputSpace, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace,
-};
-use crate::{disk, machine};
-use environment::Environment;
+use crate::machine;
+use crate::runner::{self, End, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
 };
 use forge_event::JobId;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Fault};
-use gpus::Gpus;
 use idle::Idle;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 /// Runs the commands of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]
 pub struct Commands {
-    sandbox: Sandbox,
-    scratch: PathBuf,
-    environment: Environment,
-    allows_network: bool,
-    cores: u32,
-    /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
-    scratch_bytes: u64,
-    input_space: InputSpace,
-    gpus: Gpus,
+    sandboxes: Arc<Sandboxes>,
     /// The programs that running tasks and idle workspaces hold.
     programs: Mutex<Vec<(Slice, Weak<Program>)>>,
     idle: Idle<Key, (Workspace, Arc<Program>)>,
@@ -64,31 +54,18 @@ pub(crate) fn sandbox(config: &AgentConfig) -> Option<Sandbox> {
     Some(strongest.at(if config.skips_command_sandbox { Isolation::Process } else { strongest.isolation() }))
 }
 
-/// Adds the executor to an agent's registry, unless that has one for commands already.
-pub(crate) fn register(config: &mut AgentConfig) {
-    let is_missing = config.registry.find(command::KIND, command::Command.version()).is_none();
-    if let Some(sandbox) = sandbox(config).filter(|_| is_missing) {
-        config.registry = config.registry.clone().with(Commands::new(config, sandbox));
-    }
-}
-
 impl Commands {
     /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
     pub fn new(config: &AgentConfig, sandbox: Sandbox) -> Commands {
-        runner::hide(&config.data);
-        let scratch_bytes = config.disk_bytes - config.cache_bytes();
         Commands {
-            sandbox,
-            scratch: config.data.join(runner::FOLDER),
-            environment: Environment::new(config.launcher.clone()),
-            allows_network: config.commands.network,
-            cores: config.slots.max(1),
-            scratch_bytes,
-            input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
-            gpus: Gpus::detect(config.gpu.as_deref()),
+            sandboxes: Arc::new(Sandboxes::new(config, sandbox)),
             programs: Mutex::default(),
             idle: Idle::new(config.slots.max(1) as usize),
         }
+    }
+
+    pub(super) fn sandboxes(&self) -> &Arc<Sandboxes> {
+        &self.sandboxes
     }
 
     fn program(&self, slice: &Slice, host: &dyn Host) -> Result<Arc<Program>, Fault> {
@@ -111,11 +88,9 @@ impl Commands {
         if let Some((workspace, _)) = self.idle.take(key) {
             return Ok(workspace);
         }
-        let mut readable = self.environment.readable(key.name.as_deref());
-        readable.extend(gpus::READABLE.iter().filter(|_| !key.devices.is_empty()).map(PathBuf::from));
-        let access = Access { readable, devices: key.devices.clone(), has_network: program.spec().network };
+        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().network);
         let inputs = SharedInputs { files: program.shared_inputs(), writable_folders: &key.writable_folders };
-        Workspace::new(&self.sandbox, &self.scratch, &self.input_space, key.limits, access, inputs, host)
+        self.sandboxes.workspace(key.limits, access, inputs, host)
     }
 
     /// Turns a report into a result, and attaches the outputs.
@@ -126,29 +101,15 @@ impl Commands {
         workspace: &Workspace,
         attempt: &Attempt,
     ) -> Result<TaskResult, Stop> {
-        let mut outcome = match report.end {
-            End::Exited(code) => Outcome::Exited(code as u8),
-            End::Signalled(signal) => Outcome::Signalled(signal as u8),
-            End::MemoryExceeded => Outcome::OutOfMemory,
-            End::ScratchExceeded => Outcome::OutOfDisk,
-            End::TimeExceeded => Outcome::Timeout,
-            End::NotExecuted(errno) => {
-                return Err(self.environment.not_started(
-                    &invocation.argv[0],
-                    Errno::from_raw_os_error(errno),
-                    workspace,
-                ));
-            }
-        };
+        let not_started = |errno| self.sandboxes.environment.not_started(&invocation.argv[0], errno, workspace);
+        let mut outcome = outcome_of(report.end).map_err(not_started)?;
         // What a failed program has written may help to find out why it failed.
         if outcome != Outcome::OutOfDisk {
             let (files, problem) = outputs::collect(workspace, &invocation.outputs)?;
             attempt.attach(files);
             outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
         }
-        if !outcome.is_success() && outcome != Outcome::OutOfDisk && disk::is_full(&self.scratch) {
-            return Err(disk::full_fault("the task may have failed because of that").into());
-        }
+        self.sandboxes.check_disk(&outcome)?;
         // A tick of the CPU clock is longer than a short task.
         let cpu_time = report.cpu_time.min(report.duration * machine::cores());
         Ok(TaskResult {
@@ -175,13 +136,11 @@ impl Executor for Commands {
         let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
         let program = self.program(&payload.program, host)?;
         let invocation = program.invocation(payload.task, host.blobs())?;
-        if invocation.network && !self.allows_network {
-            return Err(Stop::failed("network-not-allowed", "this agent was started without `--allow-network`"));
-        }
-        self.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
-        let gpus = self.gpus.assign(reserved.gpus)?;
-        let mut limits = Limits::new(reserved, Duration::from_millis(invocation.time_limit.0));
-        limits.scratch_bytes = limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0));
+        let sandboxes = &self.sandboxes;
+        sandboxes.check_network(invocation.network)?;
+        sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
+        let gpus = sandboxes.gpus.assign(reserved.gpus)?;
+        let limits = sandboxes.limits(reserved, Duration::from_millis(invocation.time_limit.0));
         let key = Key {
             job: lease.job,
             program: payload.program,
@@ -193,9 +152,7 @@ impl Executor for Commands {
         let mut workspace = self.workspace(&key, &program, host)?;
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
-        let cores = reserved.cores.clamp(1, self.cores);
-        let visible_gpus = gpus.names(self.sandbox.isolation().confines_files());
-        let process = self.environment.program(&invocation, lease, cores, visible_gpus, &workspace);
+        let process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
         let logs = attempt_of(host)?.capture(invocation.log_limit);
         let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
@@ -211,14 +168,26 @@ impl Executor for Commands {
     }
 }
 
-fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
-    Attempt::of(host).ok_or_else(|| Stop::failed("no-attempt", "a command needs a host that provides an `Attempt`"))
+/// Returns the outcome of a program, or why it could not be executed.
+pub(super) fn outcome_of(end: End) -> Result<Outcome, Errno> {
+    match end {
+        End::Exited(code) => Ok(Outcome::Exited(code as u8)),
+        End::Signalled(signal) => Ok(Outcome::Signalled(signal as u8)),
+        End::MemoryExceeded => Ok(Outcome::OutOfMemory),
+        End::ScratchExceeded => Ok(Outcome::OutOfDisk),
+        End::TimeExceeded => Ok(Outcome::Timeout),
+        End::NotExecuted(errno) => Err(Errno::from_raw_os_error(errno)),
+    }
+}
+
+pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
+    Attempt::of(host).ok_or_else(|| Stop::failed("no-attempt", "a task needs a host that provides an `Attempt`"))
 }
 
 /// Passes a running task's output to its logs, and stops it when its shard is cancelled.
-struct Capture<'a> {
-    logs: &'a Logs,
-    host: &'a mut dyn Host,
+pub(super) struct Capture<'a> {
+    pub logs: &'a Logs,
+    pub host: &'a mut dyn Host,
 }
 
 impl Observer for Capture<'_> {

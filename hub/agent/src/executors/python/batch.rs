@@ -1,0 +1,318 @@
+//! Runs the calls of one task, and collects a record for each.
+
+use super::process::{Process, Tag};
+use super::records::Records;
+use crate::attempt::{Contents, Stream};
+use crate::executors::command::{Capture, outcome_of};
+use crate::machine;
+use crate::runner::{End, Halt, Usage};
+use forge_adapters::command::{FIELDS_BYTES_MAX, Outcome, TaskResult, fields_of};
+use forge_adapters::python::record::{self, Status};
+use forge_adapters::python::{Call, Payload, Source, Spec};
+use forge_event::{Digest, LeaseId};
+use forge_kernels::host::Stop;
+use forge_projections::adapter::Fault;
+use serde::Serialize;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How long an interpreter may take to start. That does not count towards the time limit of a call.
+const START_TIME_MAX: Duration = Duration::from_secs(120);
+/// A batch that takes less than a tick of the CPU clock is not worth measuring.
+const MEASURED_TIME_MIN: Duration = Duration::from_millis(10);
+/// Maximum size of a message that is not a record.
+const MESSAGE_BYTES_MAX: u64 = 4 * FIELDS_BYTES_MAX as u64;
+/// Maximum size of a part of a pickle that is sent to a worker.
+const READ_BYTES_MAX: u64 = 1 << 20;
+/// How much of its standard error is quoted if an interpreter does not start.
+const QUOTED_BYTES_MAX: u64 = 600;
+/// A worker may keep objects that the current call does not use in this fraction of its memory.
+const CACHE_DIVISOR: u64 = 4;
+
+/// The calls that a worker is asked to make.
+#[derive(Serialize)]
+struct Request {
+    /// Whether the worker has to forget its function and its objects.
+    is_new_job: bool,
+    cache_bytes: u64,
+    variables: [(&'static str, String); 3],
+    has_fields: bool,
+    /// Where each item starts, and where the last one ends.
+    offsets: Vec<u64>,
+    seeds: Vec<u32>,
+}
+
+/// Why a call has no record from its worker, which has to be replaced.
+enum Interruption {
+    Halt(Halt),
+    InvalidReply,
+    /// The call's record has this many bytes, for which there is no room.
+    TooLarge(u64),
+}
+
+impl From<Halt> for Interruption {
+    fn from(halt: Halt) -> Interruption {
+        Interruption::Halt(halt)
+    }
+}
+
+impl From<Stop> for Interruption {
+    fn from(stop: Stop) -> Interruption {
+        Interruption::Halt(Halt::Stopped(stop))
+    }
+}
+
+impl From<Fault> for Interruption {
+    fn from(fault: Fault) -> Interruption {
+        Stop::from(fault).into()
+    }
+}
+
+/// A task's calls, and what has become of them so far.
+pub struct Batch<'a> {
+    spec: &'a Spec,
+    payload: &'a Payload,
+    lease: LeaseId,
+    pub capture: Capture<'a>,
+    calls: Vec<Call>,
+    /// The number of calls that have a record, and the size of those.
+    done: usize,
+    done_bytes: u64,
+    records: Records<'a>,
+    /// The limit on the records that workers send.
+    value_bytes_max: u64,
+    outcome: Outcome,
+    fields: Option<String>,
+    duration: Duration,
+    usage: Usage,
+}
+
+impl<'a> Batch<'a> {
+    /// Reads the task's part of the index. Large records will be kept in `folder`.
+    pub fn new(
+        spec: &'a Spec,
+        payload: &'a Payload,
+        lease: LeaseId,
+        capture: Capture<'a>,
+        folder: &'a Path,
+        value_bytes_max: u64,
+    ) -> Result<Batch<'a>, Fault> {
+        Ok(Batch {
+            spec,
+            payload,
+            lease,
+            calls: payload.calls(spec, capture.host.blobs())?,
+            capture,
+            done: 0,
+            done_bytes: 0,
+            records: Records::new(folder),
+            value_bytes_max,
+            outcome: Outcome::default(),
+            fields: None,
+            duration: Duration::ZERO,
+            usage: Usage::default(),
+        })
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.done == self.calls.len()
+    }
+
+    /// Runs the remaining calls in `process`, and returns it. If a call ends it, that call fails and the rest remain.
+    ///
+    /// # Errors
+    /// Fails if the shard is cancelled, if the interpreter does not start, or if a blob or the agent's disk fails.
+    pub fn run(&mut self, mut process: Process) -> Result<Option<Process>, Stop> {
+        let started = if process.job.is_none() { self.await_start(&mut process) } else { Ok(()) };
+        let start = Instant::now();
+        let served = started.and_then(|()| {
+            process.worker.take_usage();
+            self.serve(&mut process)
+        });
+        let duration = start.elapsed();
+        if let Err(Interruption::Halt(Halt::Stopped(stop))) = served {
+            return Err(stop);
+        }
+        if duration >= MEASURED_TIME_MIN {
+            process.worker.measure(&mut self.capture)?;
+        }
+        process.worker.flush(&mut self.capture)?;
+        let usage = process.worker.take_usage();
+        self.usage.add(usage);
+        self.duration += duration;
+        let Err(interruption) = served else { return Ok(Some(process)) };
+        let (outcome, detail) = self.explain(interruption, &process, usage)?;
+        self.records.truncate(self.done_bytes);
+        self.records.append(&record::failed(&outcome, &detail))?;
+        self.end_call(outcome)?;
+        Ok(None)
+    }
+
+    fn await_start(&mut self, process: &mut Process) -> Result<(), Interruption> {
+        match process.header(Instant::now() + START_TIME_MAX, &mut self.capture)? {
+            (Tag::Ready, 0) => Ok(process.worker.measure(&mut self.capture)?),
+            _ => Err(Interruption::InvalidReply),
+        }
+    }
+
+    fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
+        let (job, calls) = (Some((self.lease.job, self.payload.spec)), &self.calls[self.done..]);
+        let request = Request {
+            is_new_job: std::mem::replace(&mut process.job, job) != job,
+            cache_bytes: self.capture.host.resources().memory_bytes / CACHE_DIVISOR,
+            variables: [
+                ("FORGE_JOB", self.lease.job.to_string()),
+                ("FORGE_TASK", self.payload.task.to_string()),
+                ("FORGE_ATTEMPT", self.lease.attempt.to_string()),
+            ],
+            has_fields: self.spec.batch_size == 1,
+            offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
+            seeds: calls.iter().map(|call| self.spec.item_seed(call.item)).collect(),
+        };
+        process.calls += calls.len();
+        let (first, end) = (calls[0].pickle.start, calls[calls.len() - 1].pickle.end);
+        let mut items =
+            end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
+        if let Some(items) = &mut items {
+            self.spec.items.read(first, items, self.capture.host.blobs())?;
+        }
+        let request = serde_json::to_vec(&request).expect("a request is JSON");
+        process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
+        while !self.is_complete() {
+            let outcome = self.receive_call(process)?;
+            self.end_call(outcome)?;
+        }
+        Ok(())
+    }
+
+    /// Serves the worker's reads until it has sent the record of the next call.
+    fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
+        let (mut deadline, mut note) = (Instant::now() + Duration::from_millis(self.spec.time_limit.0), Vec::new());
+        let (status, mut bytes) = loop {
+            let (tag, bytes) = process.header(deadline, &mut self.capture)?;
+            match tag {
+                Tag::Returned => break (Status::Returned, bytes),
+                Tag::Raised => break (Status::Raised, bytes),
+                Tag::Note | Tag::Read if bytes <= MESSAGE_BYTES_MAX => {}
+                _ => return Err(Interruption::InvalidReply),
+            }
+            let mut message = vec![0; bytes as usize];
+            process.fill(&mut message, deadline, &mut self.capture)?;
+            if tag == Tag::Note {
+                note = message;
+                continue;
+            }
+            // A slow download is not the function's fault.
+            let start = Instant::now();
+            let part = self.read(&message)?;
+            deadline += start.elapsed();
+            process.send(&[part.as_deref()], deadline, &mut self.capture)?;
+        };
+        if bytes > self.value_bytes_max.saturating_sub(self.done_bytes) {
+            return Err(Interruption::TooLarge(bytes));
+        }
+        self.records.append(&record::header(status, bytes))?;
+        while bytes > 0 {
+            let part = process.part(bytes, deadline, &mut self.capture)?;
+            self.records.append(part)?;
+            bytes -= part.len() as u64;
+        }
+        if status == Status::Raised {
+            // The summary is shown to the user, whose terminal must not interpret it.
+            return Ok(Outcome::Raised(String::from_utf8_lossy(&note).replace(char::is_control, " ")));
+        }
+        if self.spec.batch_size == 1 {
+            self.fields = fields_of(&note);
+        }
+        Ok(Outcome::default())
+    }
+
+    /// Returns the bytes that a worker has asked for, as far as they exist, or `None` if they are not its job's.
+    fn read(&self, request: &[u8]) -> Result<Option<Vec<u8>>, Interruption> {
+        let (name, offset, length): (String, u64, u64) =
+            serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
+        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest)).map(Source::Blob);
+        let source = match (name.as_str(), &object) {
+            ("function", _) => &self.spec.function,
+            ("items", _) => &self.spec.items,
+            (_, Some(object)) => object,
+            (_, None) => return Ok(None),
+        };
+        let blobs = self.capture.host.blobs();
+        let mut part = vec![0; source.bytes(blobs)?.saturating_sub(offset).min(length).min(READ_BYTES_MAX) as usize];
+        if !part.is_empty() {
+            source.read(offset, &mut part, blobs)?;
+        }
+        Ok(Some(part))
+    }
+
+    fn end_call(&mut self, outcome: Outcome) -> Result<(), Stop> {
+        // The hub gives a task more memory only if this is its outcome.
+        if self.outcome.is_success() || outcome == Outcome::OutOfMemory {
+            self.outcome = outcome;
+        }
+        (self.done, self.done_bytes) = (self.done + 1, self.records.bytes());
+        self.capture.host.progress(self.done as u64, self.calls.len() as u64)
+    }
+
+    /// Returns the outcome of a call that has ended its worker, and a description.
+    fn explain(&self, interruption: Interruption, process: &Process, usage: Usage) -> Result<(Outcome, String), Stop> {
+        let not_started = |why: &str| {
+            let stderr = self.capture.logs.of(Stream::Stderr);
+            let tail = stderr.read(stderr.written().saturating_sub(QUOTED_BYTES_MAX)).map(|part| part.bytes);
+            let tail = String::from_utf8_lossy(&tail.unwrap_or_default()).replace(char::is_control, " ");
+            let detail = format!("{} did not start: {why}. {tail}", process.interpreter.program);
+            Stop::failed("python-not-started", detail.trim_end())
+        };
+        let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
+        let (outcome, detail) = match interruption {
+            Interruption::Halt(Halt::Stopped(stop)) => return Err(stop),
+            Interruption::InvalidReply => (Outcome::NoReturn, "the worker sent an invalid reply".into()),
+            Interruption::TooLarge(bytes) => {
+                let [size, limit] = [bytes, self.value_bytes_max].map(mebibytes);
+                (Outcome::OutOfDisk, format!("returned {size} MiB, but a task's values are limited to {limit} MiB"))
+            }
+            Interruption::Halt(Halt::Ended(End::Exited(0))) => {
+                (Outcome::NoReturn, "exited with code 0 before the function had returned".into())
+            }
+            Interruption::Halt(Halt::Ended(end)) => {
+                let outcome = outcome_of(end).map_err(|errno| not_started(&errno.to_string()))?;
+                let detail = match outcome {
+                    Outcome::Exited(code) => format!("exited with code {code}"),
+                    Outcome::Signalled(signal) => format!("killed by signal {signal}"),
+                    Outcome::Timeout if process.job.is_none() => format!("no reply in {} s", START_TIME_MAX.as_secs()),
+                    Outcome::Timeout => {
+                        format!("stopped at its time limit of {} s", self.spec.time_limit.0 as f64 / 1000.0)
+                    }
+                    Outcome::OutOfMemory => {
+                        let limit = self.capture.host.resources().memory_bytes;
+                        let [limit, peak] = [limit, usage.peak_memory_bytes].map(mebibytes);
+                        format!("exceeded its memory limit of {limit} MiB, with a peak of {peak} MiB")
+                    }
+                    _ => "ran out of scratch space".into(),
+                };
+                (outcome, detail)
+            }
+        };
+        // The limits are the job's own, even if the interpreter alone exceeds them.
+        if process.job.is_none() && !matches!(outcome, Outcome::OutOfMemory | Outcome::OutOfDisk) {
+            return Err(not_started(&detail));
+        }
+        Ok((outcome, detail))
+    }
+
+    /// Returns the result of a complete batch, which has no value yet, and its records.
+    pub fn finish(self) -> Result<(TaskResult, Contents), Fault> {
+        let result = TaskResult {
+            outcome: self.outcome,
+            duration_ms: self.duration.as_micros().div_ceil(1000) as u64,
+            // A sample may include some of the short tasks before this one.
+            cpu_ms: self.usage.cpu_time.min(self.duration * machine::cores()).as_millis() as u64,
+            peak_memory_bytes: self.usage.peak_memory_bytes,
+            memory_limit_bytes: self.capture.host.resources().memory_bytes,
+            fields: self.fields,
+            ..TaskResult::default()
+        };
+        Ok((result, self.records.finish()?))
+    }
+}

@@ -1,0 +1,115 @@
+//! A Python process that runs `worker.py`, and the messages that the agent exchanges with it.
+//!
+//! The agent sends a length (`i64`, little-endian; -1 for nothing) and that many bytes. It starts a batch with a request as
+//! JSON and then the pickles of the items, if they are small. Otherwise it only answers reads. The worker sends a [`Tag`], a
+//! length (`u64`) and that many bytes, which for the end of a call is its record. It goes on to the next call without waiting.
+//!
+//! The function can write to the socket too, so nothing that arrives is trusted.
+
+use crate::executors::command::gpus::Assigned;
+use crate::interpreters::Interpreter;
+use crate::runner::{Halt, Observer, Worker};
+use forge_adapters::python::record::HEADER_BYTES;
+use forge_event::{Digest, JobId};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The first line keeps the job's modules, which are in the working directory, from shadowing the script's imports.
+const SCRIPT: &str = concat!("import sys; sys.path[:] = filter(None, sys.path)\n", include_str!("worker.py"));
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// The kind of a message from the worker. The first two are also the statuses of records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tag {
+    Returned,
+    Raised,
+    /// Precedes a record: the fields of a return value, or the summary of an exception.
+    Note,
+    /// `[name, offset, length]` as JSON. The name is `function`, `items` or the digest of an object.
+    Read,
+    /// The interpreter has started.
+    Ready,
+    Unknown,
+}
+
+#[derive(Debug)]
+pub struct Process {
+    /// Comes first, so that it is gone before its GPUs and its environment are released.
+    pub worker: Worker,
+    _gpus: Assigned,
+    pub interpreter: Arc<Interpreter>,
+    /// The job whose function it has loaded, with the digest of its spec. `None` until it has been sent a batch.
+    pub job: Option<(JobId, Digest)>,
+    /// The number of calls that it has been sent.
+    pub calls: usize,
+    buffer: Vec<u8>,
+    unread: Range<usize>,
+}
+
+impl Process {
+    /// Returns the command line of a worker.
+    pub fn argv(interpreter: &Interpreter) -> [String; 4] {
+        [interpreter.program.as_str(), "-u", "-c", SCRIPT].map(String::from)
+    }
+
+    pub fn new(worker: Worker, gpus: Assigned, interpreter: Arc<Interpreter>) -> Process {
+        Process { worker, _gpus: gpus, interpreter, job: None, calls: 0, buffer: vec![0; BUFFER_BYTES], unread: 0..0 }
+    }
+
+    /// Returns whether an idle process can take another batch.
+    pub fn wake(&mut self) -> bool {
+        self.unread.is_empty() && self.worker.wake()
+    }
+
+    /// Sends messages in one write.
+    pub fn send(
+        &mut self,
+        messages: &[Option<&[u8]>],
+        deadline: Instant,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Halt> {
+        let mut bytes = Vec::new();
+        for message in messages {
+            bytes.extend_from_slice(&message.map_or(-1, |message| message.len() as i64).to_le_bytes());
+            bytes.extend_from_slice(message.unwrap_or_default());
+        }
+        self.worker.send(&bytes, deadline, observer)
+    }
+
+    /// Returns the kind and the length of the next message.
+    pub fn header(&mut self, deadline: Instant, observer: &mut dyn Observer) -> Result<(Tag, u64), Halt> {
+        let mut header = [0; HEADER_BYTES];
+        self.fill(&mut header, deadline, observer)?;
+        let [tag, length @ ..] = header;
+        let tag = match tag {
+            0 => Tag::Returned,
+            1 => Tag::Raised,
+            3 => Tag::Note,
+            4 => Tag::Read,
+            5 => Tag::Ready,
+            _ => Tag::Unknown,
+        };
+        Ok((tag, u64::from_le_bytes(length)))
+    }
+
+    pub fn fill(&mut self, buffer: &mut [u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            let part = self.part((buffer.len() - filled) as u64, deadline, observer)?;
+            buffer[filled..filled + part.len()].copy_from_slice(part);
+            filled += part.len();
+        }
+        Ok(())
+    }
+
+    /// Returns the next bytes: at least one, and at most `bytes_max`.
+    pub fn part(&mut self, bytes_max: u64, deadline: Instant, observer: &mut dyn Observer) -> Result<&[u8], Halt> {
+        if self.unread.is_empty() {
+            self.unread = 0..self.worker.receive(&mut self.buffer, deadline, observer)?;
+        }
+        let start = self.unread.start;
+        self.unread.start += bytes_max.min(self.unread.len() as u64) as usize;
+        Ok(&self.buffer[start..self.unread.start])
+    }
+}

@@ -1,0 +1,96 @@
+//! Collects the records of a task's calls, which may be larger than memory.
+
+use crate::attempt::Contents;
+use crate::disk;
+use forge_projections::adapter::Fault;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// Records beyond this size go to an unnamed file.
+pub const MEMORY_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Debug)]
+pub struct Records<'a> {
+    folder: &'a Path,
+    /// Has the first `spilled` bytes, and `memory` has the rest.
+    file: Option<File>,
+    spilled: u64,
+    memory: Vec<u8>,
+}
+
+impl<'a> Records<'a> {
+    pub fn new(folder: &'a Path) -> Records<'a> {
+        Records { folder, file: None, spilled: 0, memory: Vec::new() }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.spilled + self.memory.len() as u64
+    }
+
+    /// # Errors
+    /// `agent-disk-full` or `scratch-unwritable`.
+    pub fn append(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+        self.memory.extend_from_slice(bytes);
+        if self.memory.len() > MEMORY_BYTES_MAX { self.spill().map_err(unwritable) } else { Ok(()) }
+    }
+
+    /// Keeps only the first `bytes`.
+    pub fn truncate(&mut self, bytes: u64) {
+        self.spilled = self.spilled.min(bytes);
+        self.memory.truncate((bytes - self.spilled) as usize);
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => fs::create_dir_all(self.folder).and_then(|()| tempfile::tempfile_in(self.folder))?,
+        };
+        self.file.insert(file).write_all_at(&self.memory, self.spilled)?;
+        self.spilled = self.bytes();
+        self.memory.clear();
+        Ok(())
+    }
+
+    /// # Errors
+    /// See [`Records::append`].
+    pub fn finish(mut self) -> Result<Contents, Fault> {
+        if self.spilled > 0 {
+            self.spill().map_err(unwritable)?;
+        }
+        Ok(match self.file.filter(|_| self.spilled > 0) {
+            Some(file) => Contents::File { file, bytes: self.spilled },
+            None => Contents::Bytes(self.memory),
+        })
+    }
+}
+
+fn unwritable(error: io::Error) -> Fault {
+    disk::fault("scratch-unwritable", "the task's return values", &error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_bytes_are_replaced_in_memory_and_on_disk() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let large = MEMORY_BYTES_MAX + 1;
+        for (kept, dropped) in [(3, 5), (0, large), (3, large), (large, 5), (large, large)] {
+            let mut records = Records::new(folder.path());
+            records.append(&vec![1; kept]).and_then(|()| records.append(&vec![2; dropped])).expect("append");
+            records.truncate(kept as u64);
+            records.append(&[3]).expect("append");
+            let found = match records.finish().expect("finish") {
+                Contents::Bytes(bytes) => bytes,
+                Contents::File { file, bytes } => {
+                    let mut found = vec![0; bytes as usize];
+                    file.read_exact_at(&mut found, 0).map(|()| found).expect("read")
+                }
+            };
+            assert!(found == [vec![1; kept], vec![3]].concat(), "{kept} kept, {dropped} dropped");
+        }
+    }
+}

@@ -1,0 +1,249 @@
+"""A warm worker: calls a job's function for each item of a batch, and replies to the agent after each call.
+
+The agent runs this with `python -u -c`, on a socket as its standard input. `process.rs` describes the messages.
+"""
+
+import contextlib
+import faulthandler
+import gc
+import io
+import json
+import os
+import pickle
+import struct
+import sys
+import traceback
+import types
+from collections.abc import Callable
+from typing import Any
+
+RETURNED, RAISED, NOTE, READ, READY = 0, 1, 3, 4, 5
+HEADER = struct.Struct("<BQ")
+LENGTH = struct.Struct("<q")
+READ_BYTES_MAX = 1 << 20
+FIELDS_BYTES_MAX = 4096
+SUMMARY_CHARACTERS_MAX = 1000
+SCALARS = (type(None), bool, int, float, str)
+PROTOCOL = 5
+
+
+class Channel:
+    """The socket to the agent."""
+
+    def __init__(self) -> None:
+        descriptor = os.dup(0)
+        with open(os.devnull, "rb") as null:
+            os.dup2(null.fileno(), 0)
+        self.reader = io.BufferedReader(io.FileIO(descriptor, "r", closefd=False))
+        self.writer = io.BufferedWriter(io.FileIO(descriptor, "w", closefd=False))
+
+    def send(self, tag: int, parts: list[Any]) -> None:
+        self.writer.write(HEADER.pack(tag, sum(map(len, parts))))
+        self.writer.writelines(parts)
+        self.writer.flush()
+
+    def length(self) -> int:
+        """Return the length of the agent's next message."""
+        header = self.reader.read(LENGTH.size)
+        if len(header) < LENGTH.size:
+            os._exit(1)
+        length: int = LENGTH.unpack(header)[0]
+        return length
+
+
+class Download(io.RawIOBase):
+    """A range of the job's function, of its items or of one of its objects."""
+
+    def __init__(self, channel: Channel, name: str, start: int = 0, end: int = sys.maxsize) -> None:
+        self.channel, self.name, self.offset, self.end = channel, name, start, end
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        wanted = min(len(buffer), READ_BYTES_MAX, self.end - self.offset)
+        if wanted == 0:
+            return 0
+        self.channel.send(READ, [json.dumps([self.name, self.offset, wanted]).encode()])
+        length = self.channel.length()
+        if length < 0:
+            raise pickle.UnpicklingError(f"{self.name} is not among the job's objects")
+        self.channel.reader.readinto(memoryview(buffer)[:length])
+        self.offset += length
+        if length < wanted:
+            self.end = self.offset
+        return length
+
+
+class Parts:
+    """Collects a pickle without copying the large buffers in it."""
+
+    def __init__(self) -> None:
+        self.parts: list[Any] = []
+
+    def write(self, data: Any) -> None:
+        self.parts.append(pickle.PickleBuffer(data).raw())
+
+
+class Job:
+    """What a worker keeps between the calls of one job."""
+
+    def __init__(self, channel: Channel, cache_bytes: int) -> None:
+        self.channel, self.cache_bytes = channel, cache_bytes
+        self.function: Callable[[Any], Any] | None = None
+        self.loaded_bytes = 0
+        # The objects with the sizes of their pickles, least recently used first, and those of the current call.
+        self.objects: dict[str, tuple[Any, int]] = {}
+        self.in_use: set[str] = set()
+
+    def load(self, file: Any) -> Any:
+        unpickler = Unpickler(file)
+        unpickler.job = self
+        return unpickler.load()
+
+    def download(self, name: str) -> tuple[Any, int]:
+        """Return the function or an object, and the size of its pickle."""
+        source = Download(self.channel, name)
+        value = self.load(io.BufferedReader(source, READ_BYTES_MAX))
+        self.loaded_bytes += source.offset
+        return value, source.offset
+
+    def object(self, digest: str) -> Any:
+        self.in_use.add(digest)
+        if digest not in self.objects:
+            unused = [known for known in self.objects if known not in self.in_use]
+            while sum(self.objects[known][1] for known in unused) > self.cache_bytes:
+                del self.objects[unused.pop(0)]
+        self.objects[digest] = self.objects.pop(digest, None) or self.download(digest)
+        return self.objects[digest][0]
+
+    def call(self, item: Any, has_fields: bool) -> tuple[int, str | None, list[Any]]:
+        """Call the function with the pickle in the file `item`. Return the status, a note and the record's contents."""
+        try:
+            self.in_use.clear()
+            if self.function is None:
+                self.function = self.download("function")[0]
+            value = self.function(self.load(item))
+            try:
+                parts = dump(value)
+            except Exception as error:
+                raise pickle.PicklingError(f"cannot pickle the return value: {error}") from error
+            return RETURNED, fields(value) if has_fields else None, parts
+        except BaseException as error:
+            return RAISED, *describe(error)
+
+
+class Unpickler(pickle.Unpickler):
+    job: Job
+
+    def persistent_load(self, digest: Any) -> Any:
+        return self.job.object(str(digest)[:100])
+
+
+def dump(value: Any) -> list[Any]:
+    if type(value) in SCALARS:
+        return [pickle.dumps(value, PROTOCOL)]
+    # The client ships cloudpickle among the job's modules.
+    module = sys.modules.get("cloudpickle", pickle)
+    file = Parts()
+    module.dump(value, file, PROTOCOL)
+    return file.parts
+
+
+def fields(value: Any) -> str | None:
+    """Return a small dictionary of scalars as JSON."""
+    if not isinstance(value, dict) or len(value) > FIELDS_BYTES_MAX:
+        return None
+    plain = {}
+    with contextlib.suppress(Exception):
+        for name, field in value.items():
+            if type(field).__module__ == "numpy" and field.ndim == 0:
+                field = field.item()
+            is_small = isinstance(field, SCALARS) and not (isinstance(field, str) and len(field) > FIELDS_BYTES_MAX)
+            if not isinstance(name, str) or not is_small:
+                return None
+            plain[name] = field
+        text = json.dumps(plain, separators=(",", ":"))
+        return text if len(text) <= FIELDS_BYTES_MAX else None
+    return None
+
+
+def describe(error: BaseException) -> tuple[str, list[Any]]:
+    """Print an exception's traceback. Return its summary and its record, whatever its own methods raise."""
+    kind = type(error)
+    name = kind.__qualname__
+    if kind.__module__ not in ("builtins", "__main__"):
+        name = f"{kind.__module__}.{name}"
+    message, pickled = "<exception str() failed>", None
+    with contextlib.suppress(BaseException):
+        message = str.__str__(str(error))
+    summary = f"{name}: {message}" if message else name
+    text, frames = summary + "\n", error.__traceback__
+    while frames is not None and frames.tb_frame.f_globals is globals():
+        frames = frames.tb_next
+    with contextlib.suppress(BaseException):
+        text = "".join(traceback.format_exception(kind, error, frames))
+    with contextlib.suppress(BaseException):
+        pickled = b"".join(dump(error))
+    with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:
+        stderr.write(text.encode(errors="backslashreplace"))
+    return summary[:SUMMARY_CHARACTERS_MAX], [pickle.dumps((name, message, text, pickled), PROTOCOL)]
+
+
+def find_in_callers(name: str) -> Any:
+    """Look up a global of the client's main module, under which `multiprocessing` pickles a notebook's functions."""
+    for top in () if name.startswith("__") else sys._current_frames().values():
+        for frame, _ in traceback.walk_stack(top):
+            if frame.f_globals.get("__name__") == "__main__" and name in frame.f_globals:
+                return frame.f_globals[name]
+    raise AttributeError(f"module '__main__' has no attribute '{name}'")
+
+
+def run(job: Job, batch: dict[str, Any]) -> None:
+    channel, offsets, pid = job.channel, batch["offsets"], os.getpid()
+    os.environ.update(batch["variables"])
+    first, length = offsets[0], channel.length()
+    items = channel.reader.read(length) if length >= 0 else None
+    for seed, start, end in zip(batch["seeds"], offsets, offsets[1:], strict=False):
+        os.environ["FORGE_SEED"] = str(seed)
+        item: io.IOBase
+        if items is None:
+            item = io.BufferedReader(Download(channel, "items", start, end), READ_BYTES_MAX)
+        else:
+            item = io.BytesIO(items[start - first : end - first])
+        status, note, parts = job.call(item, batch["has_fields"])
+        if os.getpid() != pid:
+            # The function has forked, and the child has returned from it too.
+            os._exit(0)
+        if note is not None:
+            channel.send(NOTE, [note.encode(errors="backslashreplace")])
+        channel.send(status, parts)
+        del parts
+
+
+def main() -> None:
+    channel, work = Channel(), os.getcwd()
+    faulthandler.enable()
+    # This script's globals must not pass for the client's.
+    globals()["__name__"] = "forge_worker"
+    sys.modules["forge_worker"] = sys.modules["__main__"]
+    sys.modules["__main__"] = types.ModuleType("__main__")
+    vars(sys.modules["__main__"])["__getattr__"] = find_in_callers
+    sys.path.insert(0, work)
+    with contextlib.suppress(ImportError):
+        __import__("cloudpickle")
+    channel.send(READY, [])
+    job = Job(channel, 0)
+    while True:
+        batch = json.loads(channel.reader.read(channel.length()))
+        if batch["is_new_job"]:
+            was_large = job.loaded_bytes > READ_BYTES_MAX
+            job = Job(channel, batch["cache_bytes"])
+            if was_large:
+                # A function that was pickled by value refers to itself through its globals.
+                gc.collect()
+            os.chdir(work)
+        run(job, batch)
+
+
+main()

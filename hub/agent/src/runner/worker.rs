@@ -1,0 +1,186 @@
+//! A program that keeps running in a workspace, and serves requests over a socket that is its standard input.
+//!
+//! The agent talks to it directly, so a request costs the supervisor nothing. The supervisor still enforces the limits on
+//! memory and scratch space, but samples at the full rate only because the agent asks it to while it waits for a reply.
+
+use super::message::{self, End, Order, Status, Usage};
+use super::process::{Observer, Runner, TICK_INTERVAL, lost, unavailable};
+use super::request::{Program, Task};
+use super::supervisor::sample_interval;
+use super::workspace::Workspace;
+use forge_kernels::host::Stop;
+use rustix::event::{PollFd, PollFlags};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+/// Why a [`Worker`] did not reply. It cannot be used any more.
+#[derive(Debug)]
+pub enum Halt {
+    /// The program has ended, or has exceeded a limit or its deadline.
+    Ended(End),
+    /// An error from the observer, or a failure of the runner.
+    Stopped(Stop),
+}
+
+impl From<Stop> for Halt {
+    fn from(stop: Stop) -> Halt {
+        Halt::Stopped(stop)
+    }
+}
+
+/// A running program. Dropping it kills all of its processes and removes its files.
+#[derive(Debug)]
+pub struct Worker {
+    /// Comes first, so that its processes are gone before the directory is removed.
+    runner: Runner,
+    _workspace: Workspace,
+    /// Does not block. `None` once the program has closed it.
+    channel: Option<UnixStream>,
+    end: Option<End>,
+    /// Since the last call of [`Worker::take_usage`].
+    usage: Usage,
+    measure_at: Instant,
+    /// When the agent last attended to the program. The time since then does not count towards `measure_at`.
+    attended: Instant,
+}
+
+impl Worker {
+    /// Starts `program`. The workspace's time limit applies to its whole life.
+    ///
+    /// # Errors
+    /// An error from `observer`, or `sandbox-unavailable`.
+    pub fn start(mut workspace: Workspace, program: Program, observer: &mut dyn Observer) -> Result<Worker, Stop> {
+        let runner = workspace.take_runner(observer)?;
+        let pair = UnixStream::pair().and_then(|pair| pair.0.set_nonblocking(true).map(|()| pair));
+        let (channel, theirs) = pair.map_err(|error| unavailable(format!("cannot create a socket: {error}")))?;
+        let order = Order { task: Task::Program(program), input_bytes: 0, is_worker: true };
+        message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
+        let (usage, attended) = (Usage::default(), Instant::now());
+        let measure_at = attended + sample_interval(Duration::ZERO);
+        Ok(Worker { runner, _workspace: workspace, channel: Some(channel), end: None, usage, measure_at, attended })
+    }
+
+    /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
+    pub fn wake(&mut self) -> bool {
+        let now = Instant::now();
+        self.measure_at += now - std::mem::replace(&mut self.attended, now);
+        let Some(channel) = self.channel.as_ref().filter(|_| self.end.is_none()) else { return false };
+        let sources = Vec::from_iter([channel.as_fd()].into_iter().chain(self.runner.sources()));
+        match message::await_input(&sources, Duration::ZERO).as_deref() {
+            Ok([false, false, pipes @ ..]) => !pipes.contains(&true) || self.runner.drain(&mut || Ok(())).is_ok(),
+            _ => false,
+        }
+    }
+
+    /// Sends all of `bytes`, unless the program has closed its socket, which the next [`Worker::receive`] reports.
+    ///
+    /// # Errors
+    /// See [`Halt`].
+    pub fn send(&mut self, mut bytes: &[u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
+        while let Some(channel) = self.channel.as_mut().filter(|_| !bytes.is_empty() && self.end.is_none()) {
+            match channel.write(bytes) {
+                Ok(count) => bytes = &bytes[count..],
+                Err(error) if is_transient(&error) => _ = self.wait(PollFlags::OUT, deadline, observer)?,
+                Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Receives at least one byte. What the program sent before it ended is not lost.
+    ///
+    /// # Errors
+    /// See [`Halt`].
+    pub fn receive(
+        &mut self,
+        buffer: &mut [u8],
+        deadline: Instant,
+        observer: &mut dyn Observer,
+    ) -> Result<usize, Halt> {
+        loop {
+            let is_ready = self.end.is_none() && self.wait(PollFlags::IN, deadline, observer)?;
+            match self.channel.as_mut().filter(|_| is_ready || self.end.is_some()).map(|channel| channel.read(buffer)) {
+                Some(Ok(count @ 1..)) => return Ok(count),
+                Some(Err(error)) if is_transient(&error) => {}
+                Some(_) => self.channel = None,
+                None => {}
+            }
+            if let Some(end) = &self.end {
+                return Err(Halt::Ended(end.clone()));
+            }
+        }
+    }
+
+    /// Waits a few milliseconds at most, and returns whether the channel is ready for `events`.
+    fn wait(&mut self, events: PollFlags, deadline: Instant, observer: &mut dyn Observer) -> Result<bool, Halt> {
+        observer.tick()?;
+        let now = Instant::now();
+        if now > deadline {
+            return Err(Halt::Ended(End::TimeExceeded));
+        }
+        if now >= self.measure_at {
+            self.measure(observer)?;
+        }
+        if self.end.is_some() {
+            return Ok(false);
+        }
+        let mut sources = Vec::from_iter(self.runner.sources().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
+        sources.extend(self.channel.iter().map(|channel| PollFd::new(channel, events)));
+        let mut is_ready = message::await_events(sources, TICK_INTERVAL).map_err(lost)?;
+        let is_channel_ready = self.channel.is_some() && is_ready.pop() == Some(true);
+        self.runner.read_pipes(&is_ready[1..], observer)?;
+        if is_ready[0] {
+            self.receive_status(observer)?;
+        }
+        Ok(is_channel_ready)
+    }
+
+    /// Has the supervisor sample the program's usage, and end the program if it exceeds a limit.
+    ///
+    /// # Errors
+    /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
+    pub fn measure(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
+        if self.end.is_some() {
+            return Ok(());
+        }
+        // This fails if the supervisor has exited, and then its report is waiting.
+        let _ = message::send(self.runner.socket(), &message::Measure);
+        self.receive_status(observer)
+    }
+
+    fn receive_status(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
+        let usage = match self.runner.status(observer)? {
+            Status::Running { usage, interval } => {
+                self.attended = Instant::now();
+                self.measure_at = self.attended + interval;
+                usage
+            }
+            Status::Ended(report) => {
+                self.end = Some(report.end);
+                Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes }
+            }
+        };
+        self.usage.add(usage);
+        Ok(())
+    }
+
+    /// Returns what has been measured since the last call.
+    pub fn take_usage(&mut self) -> Usage {
+        std::mem::take(&mut self.usage)
+    }
+
+    /// Passes on all that the program has printed so far.
+    ///
+    /// # Errors
+    /// An error from `observer`.
+    pub fn flush(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
+        self.attended = Instant::now();
+        self.runner.drain(observer)
+    }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+}
