@@ -10,6 +10,7 @@ from ._client import Client
 from ._job import Job
 from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
+from ._results import Estimate, Histogram, Losses, Video
 from ._tasks import Task, TaskJob, TaskTable
 from .errors import (
     AuthenticationError,
@@ -28,8 +29,10 @@ __all__ = [
     "AuthenticationError",
     "Client",
     "ConflictError",
+    "Estimate",
     "ForgeError",
     "ForgeWarning",
+    "Histogram",
     "InvalidRequestError",
     "Job",
     "JobCancelledError",
@@ -37,11 +40,13 @@ __all__ = [
     "JobFailedError",
     "JobOptions",
     "LocalClient",
+    "Losses",
     "NotFoundError",
     "Task",
     "TaskJob",
     "TaskOptions",
     "TaskTable",
     "UnavailableError",
+    "Video",
     "local",
 ]

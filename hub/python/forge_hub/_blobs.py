@@ -32,7 +32,7 @@ def digest_of(*parts: Buffer) -> str:
 
 def upload(transport: Transport, parts: Sequence[Buffer], name: str | None = None) -> str:
     """Upload the concatenation of contiguous buffers, unless the project has it already, and return its digest."""
-    views = [view.cast("B") for view in map(memoryview, parts) if view.nbytes]
+    views = [memoryview(part).cast("B") for part in parts if len(part)]
 
     def chunks(skip: int) -> Iterator[bytes]:
         for view in views:

@@ -6,19 +6,25 @@ import itertools
 import os
 import re
 import weakref
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from . import _context, _display
+from . import _context, _display, _kinds, _run
 from ._job import Job
+from ._options import JobOptions, TaskOptions
+from ._results import DECODERS, Estimate, Losses, Video
+from ._tasks import TaskJob, TaskTable
 from ._transport import PAGE_ITEMS_MAX, Transport
 from .errors import NotFoundError
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing_extensions import Self, Unpack
 
 #: The class that decodes the result of each kind. Other kinds return their result document.
-_JOB_CLASSES: dict[str, type[Job[Any]]] = {}
+_JOB_CLASSES: dict[str, type[Job[Any]]] = {
+    **dict.fromkeys(DECODERS, _kinds.BuiltinJob),
+    "command": _run.CommandJob,
+}
 
 _clients: weakref.WeakValueDictionary[int, Client] = weakref.WeakValueDictionary()
 _serial = itertools.count()
@@ -93,6 +99,9 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def __reduce__(self) -> NoReturn:
+        self._transport.__reduce__()
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.url}{' (closed)' if self._transport.closed else ''}>"
 
@@ -104,7 +113,142 @@ class Client:
 
     # Programs
 
+    def run(
+        self,
+        command: str | Sequence[_run.PathLike],
+        *,
+        each: Any = None,
+        inputs: _run.PathLike | Iterable[_run.PathLike] = (),
+        outputs: _run.PathLike | Iterable[_run.PathLike] = (),
+        deterministic: bool = False,
+        **options: Unpack[TaskOptions],
+    ) -> TaskJob[TaskTable]:
+        """Start a program, once or for each combination of parameters, like ``forge run``.
+
+        The job's result is the table of its tasks, and `Job.save` downloads their output files.
+
+        Parameters
+        ----------
+        command : str or sequence of str
+            The program and its arguments, with placeholders such as ``{rate}``. A string is split into words, but no
+            shell interprets it.
+        each : mapping, DataFrame, iterable of dicts, or path of a CSV file, optional
+            A table gives one task for each row. A mapping from names to values gives a grid, whose last axis varies
+            fastest. Its values are iterables, or strings in the CLI's syntax, such as ``"@scans/*.tif"``. If a
+            parameter's values are `Path` objects within the current folder, each task gets its own file.
+        inputs : path or iterable of paths
+            Files, folders or globs that every task gets.
+        outputs : path or iterable of paths
+            Files, folders or globs that the program writes and you want to keep.
+        deterministic : bool
+            The program has no side effects, so a slow task may also be started on a second agent.
+        **options
+            `TaskOptions`, except for `verify`.
+
+        Examples
+        --------
+        >>> job = hub.run("python sim.py {rate} {run}", each={"rate": [0.1, 0.2], "run": range(50)}, inputs="sim.py")
+        >>> job.result().to_pandas()
+        """
+        return _run.submit(self._transport, command, each, inputs, outputs, deterministic, self._task_options(options))
+
     # Built-in kinds
+
+    def monte_carlo(self, model: str, **fields: Any) -> Job[Estimate]:
+        """Start a Monte Carlo simulation, whose result is an `Estimate`.
+
+        Parameters
+        ----------
+        model : str
+            ``pi``, ``european``, ``asian``, ``barrier``, ``heston``, ``integral``, ``expr``, ``portfolio_var`` or
+            ``bootstrap``.
+        **fields
+            The model's parameters; `samples`, `seed`, `antithetic`, `quantiles`, `hist` (bin edges) and the other
+            fields that ``forge submit monte_carlo --help`` lists; and `JobOptions`. Lists may be NumPy arrays.
+
+        Examples
+        --------
+        >>> hub.monte_carlo("expr", expression="max(z0, 0)", samples=1e7, quantiles=[0.99]).result()
+        """
+        return _kinds.monte_carlo(self._transport, model, fields)
+
+    def matmul(self, a: Any, b: Any, **options: Unpack[JobOptions]) -> Job[Any]:
+        """Start the product ``a @ b``. The result is a NumPy array, or keeps the labels if both operands have some.
+
+        Parameters
+        ----------
+        a, b : array_like, DataFrame, Series, DataArray, or path of a `.npy` matrix
+            Two matrices, a matrix and a vector, or two equally long stacks of matrices. The arithmetic is in float64.
+        **options
+            `JobOptions`. For transposition, scaling and Cholesky factors, use `submit_job` with the kind ``blas``.
+        """
+        return _kinds.matmul(self._transport, a, b, options)
+
+    def eof(self, data: Any, *, dim: Hashable = "time", **fields: Any) -> Job[Any]:
+        """Start an empirical orthogonal function (EOF) analysis.
+
+        The result is an xarray Dataset on the input's coordinates, with ``eof``, ``pc``, ``eigenvalue``,
+        ``variance_fraction``, ``north_error`` and ``weight``. For NumPy input, it is a dict of the first five.
+        `Job.save` downloads all output files, including any reconstruction.
+
+        Parameters
+        ----------
+        data : DataArray, ndarray, path, or an iterable of them
+            The field, or its consecutive parts or ensemble members. An array's first axis is time.
+        dim : str
+            The dimension of a DataArray's samples.
+        **fields
+            `modes`, `deseasonalize`, `weights`, `lat` and the other fields that ``forge submit climate_pca --help``
+            lists, and `JobOptions`.
+
+        Examples
+        --------
+        >>> hub.eof(dataset["sst"], modes=5, deseasonalize="monthly").result()["eof"].sel(mode=1).plot()
+        """
+        return _kinds.eof(self._transport, data, dim, fields)
+
+    def cat_model(self, tracks: Any, exposure: Any, **fields: Any) -> Job[Losses]:
+        """Start a tropical cyclone catastrophe model, whose result is `Losses`. Reading that needs pandas.
+
+        Parameters
+        ----------
+        tracks : DataFrame or path
+            Storm tracks, as IBTrACS, HURDAT2, STORM or a plain table.
+        exposure : DataFrame or path
+            OED locations, or the columns ``lat``, ``lon`` and ``value``.
+        **fields
+            `members`, `years_simulated`, `return_periods` and the other fields that ``forge submit cat_model --help``
+            lists, and `JobOptions`.
+        """
+        return self.submit_job("cat_model", tracks=tracks, exposure=exposure, **fields)
+
+    def transcode(self, source: _run.PathLike, **fields: Any) -> Job[Video]:
+        """Start transcoding a video, whose result is a `Video`. Agents need ffmpeg.
+
+        Parameters
+        ----------
+        source : path
+        **fields
+            `video`, `audio`, `container` and the other fields that ``forge submit ffmpeg --help`` lists, and
+            `JobOptions`.
+
+        Examples
+        --------
+        >>> hub.transcode("talk.mov", video={"height": 720, "args": {"crf": 20}}).result().save("talk.mp4")
+        """
+        return self.submit_job("ffmpeg", input=source, **fields)
+
+    def submit_job(self, kind: str, /, **fields: Any) -> Job[Any]:
+        """Start a job of a built-in kind from the fields of its spec and `JobOptions`, like ``forge submit``.
+
+        A field that is a file accepts a path, an array or a DataFrame, which is uploaded, as well as a blob's digest
+        and a finished job's output file, such as ``"j12:C.npy"``.
+
+        Examples
+        --------
+        >>> hub.submit_job("blas", op="cholesky", A=covariance).result()
+        """
+        return self._attach(_kinds.submit(self._transport, kind, fields))
 
     # Existing jobs
 
@@ -148,7 +292,7 @@ class Client:
 
         Examples
         --------
-        >>> hub.request("GET", "/v1/agents", state="connected")["data"]
+        >>> hub.request("GET", "/v1/agents", state="ready")["data"]
         """
         return self._transport.json(method.upper(), path, query=query, body=body)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
@@ -10,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from . import _display, _options, _program
 from ._progress import Watch
 from ._transport import Transport
-from .errors import ConflictError, JobCancelledError, JobError, JobFailedError
+from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -40,7 +42,7 @@ class Job(Generic[T]):
         self._transport = transport
         self._path = f"/v1/jobs/{self.id}"
         #: The REST representation that was seen last.
-        self._status = dict(status)
+        self._status: dict[str, Any] = dict(status)
         self._result: tuple[T] | None = None
 
     @property
@@ -56,7 +58,7 @@ class Job(Generic[T]):
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
         self._status = self._transport.json("GET", self._path)
-        return self._status
+        return dict(self._status)
 
     def done(self) -> bool:
         """Return whether the job has succeeded, failed or been cancelled."""
@@ -123,6 +125,8 @@ class Job(Generic[T]):
         self.wait()
         folder = Path(folder).expanduser()
         _program.run(self._transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
+        if self.state != "succeeded":
+            warnings.warn(f"job {self.id} did not succeed, so its output files are incomplete", ForgeWarning, 2)
         return folder
 
     def delete(self) -> None:
@@ -130,10 +134,12 @@ class Job(Generic[T]):
         self._transport.request("DELETE", self._path)
 
     def __repr__(self) -> str:
+        self._refresh()
         name = f" {self._status['name']!r}" if self._status.get("name") else ""
         return f"<Job {self.id} {self.kind}{name}: {self._status['state']}>"
 
     def _repr_html_(self) -> str:
+        self._refresh()
         status = self._status
         facts = {
             "Name": status.get("name"),
@@ -144,6 +150,12 @@ class Job(Generic[T]):
             "Error": (status.get("error") or {}).get("detail"),
         }
         return _display.card(_display.link(f"Job {self.id}", self.url), facts)
+
+    def _refresh(self) -> None:
+        """Try once to update the status. Displaying a job must not fail or wait for a hub to come back."""
+        if not self._finished():
+            with contextlib.suppress(ForgeError, TimeoutError):
+                self._status = self._transport.json("GET", self._path, deadline=0)
 
     def _finished(self) -> bool:
         return self._status["state"] in _FINISHED
@@ -162,7 +174,7 @@ class Job(Generic[T]):
         return self._read()
 
     def _read(self) -> T:
-        """Return the result of the job, which has succeeded."""
+        """Return the result of the job, which has succeeded. By default, that is its result document."""
         return cast(T, self._transport.json("GET", f"{self._path}/result"))
 
     def _error(self) -> JobError:

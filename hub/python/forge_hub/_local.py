@@ -107,7 +107,8 @@ class _Process:
         with contextlib.suppress(IndexError, KeyError, TypeError, ValueError):
             problem = json.loads(lines[-1])
             return ForgeError(f"the local hub {what}: {problem['detail']}", "local-hub", problem.get("fix") or ())
-        return ForgeError("\n".join([f"the local hub {what}", *lines]), "local-hub")
+        log = "\n".join(["; its log ends with:", *lines]) if lines else ""
+        return ForgeError(f"the local hub {what}{log}", "local-hub")
 
 
 def _disown_all() -> None:

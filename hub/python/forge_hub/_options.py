@@ -178,6 +178,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "seed": ("spec.seed", _same),
     "log_limit": ("spec.log_limit", size_bytes),
 }
+OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from cluster import Cluster
 
 import forge_hub
 from forge_hub._context import VARIABLES
@@ -27,6 +29,20 @@ def hub() -> Iterator[forge_hub.LocalClient]:
     """A hub with one agent of two cores, shared by all tests."""
     with forge_hub.local(slots=2) as client:
         yield client
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    """Three nodes and an agent in separate processes."""
+    with tempfile.TemporaryDirectory() as folder:
+        # Under root, tasks run as another user, who has to reach their folders.
+        os.chmod(folder, 0o711)
+        started = Cluster(Path(folder))
+        try:
+            started.start()
+            yield started
+        finally:
+            started.stop()
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,0 +1,111 @@
+"""`Client.run`, which submits through ``forge run``, so that both read inputs and check commands in the same way."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import shlex
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from . import _options, _program
+from ._tasks import TaskJob, TaskTable
+from ._transport import Transport
+from .errors import InvalidRequestError
+
+PathLike = str | os.PathLike[str]
+
+#: The options whose flag is not their name.
+_FLAGS = {"labels": "label", "regions": "region"}
+
+
+class CommandJob(TaskJob[TaskTable]):
+    """A job that runs a program. Its result is the table of its tasks."""
+
+    def _read(self) -> TaskTable:
+        return self.tasks()
+
+
+def submit(
+    transport: Transport,
+    command: str | Sequence[PathLike],
+    each: Any,
+    inputs: PathLike | Iterable[PathLike],
+    outputs: PathLike | Iterable[PathLike],
+    deterministic: bool,
+    options: Mapping[str, Any],
+) -> CommandJob:
+    """Upload the inputs and submit the job. See `Client.run`."""
+    argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
+    flags = [*_flags(options), *["--deterministic"] * deterministic]
+    flags += [f"--input={os.path.expanduser(path)}" for path in _paths(inputs)]
+    flags += [f"--output={path}" for path in _paths(outputs)]
+    with tempfile.TemporaryDirectory(prefix="forge-") as folder:
+        for number, axis in enumerate(_axes(each)):
+            flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))
+        status = _program.run(transport, ["run", "--detach", "-o", "json", *flags, "--", *argv])
+    return CommandJob(transport, json.loads(status))
+
+
+def _paths(paths: PathLike | Iterable[PathLike]) -> list[str]:
+    return [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
+
+
+def _flags(options: Mapping[str, Any]) -> Iterator[str]:
+    for name, value in _options.convert(options, _options.OPTIONS - {"verify"}).items():
+        flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"
+        if name == "after":
+            yield from (f"{flag}={job['job']}" for job in value)
+        elif isinstance(value, bool):
+            yield from [flag] * value
+        elif isinstance(value, dict):
+            yield from (f"{flag}={key}={text}" for key, text in value.items())
+        else:
+            yield from (f"{flag}={item}" for item in (value if isinstance(value, list) else [value]))
+
+
+def _axes(each: Any) -> Iterator[str | dict[str, list[Any]]]:
+    """Yield each axis of the grid, as the CLI's syntax or as columns."""
+    if each is None:
+        return
+    if isinstance(each, (str, os.PathLike)):
+        yield os.path.expanduser(each)
+    elif hasattr(each, "columns"):  # a DataFrame
+        frame = each.reset_index() if any(name is not None for name in each.index.names) else each
+        yield {str(name): list(column.astype(object).where(column.notna(), None)) for name, column in frame.items()}
+    elif isinstance(each, Mapping):
+        for name, values in each.items():
+            if isinstance(values, range) and values and values.step > 0:
+                values = f"{values.start}..{values[-1]}..{values.step}"
+            if isinstance(values, str):
+                yield f"{name}={values}"
+            else:
+                yield {name: list(values) if isinstance(values, Iterable) else [values]}
+    else:
+        rows = list(each)
+        for number, row in enumerate(rows):
+            if not isinstance(row, Mapping) or row.keys() != rows[0].keys():
+                fix = "pass dicts with the same keys, or name the parameter, as in each={'rate': [0.1, 0.2]}"
+                raise InvalidRequestError(f"invalid row {number} of `each`: {row!r}", "invalid-request", [fix])
+        yield {name: [row[name] for row in rows] for name in (rows[0] if rows else ())}
+
+
+def _table(columns: dict[str, list[Any]], path: Path) -> list[str]:
+    """Write columns to a file, and return the flags that use it. A column of paths gives each task its own file."""
+    if not any(columns.values()):
+        raise InvalidRequestError("`each` has no values, so the job would have no tasks", "invalid-request")
+    files = [name for name, values in columns.items() if all(isinstance(value, os.PathLike) for value in values)]
+    columns |= {name: [os.path.relpath(value) for value in columns[name]] for name in files}
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file, quoting=csv.QUOTE_ALL)
+        writer.writerow(columns)
+        for number, row in enumerate(zip(*columns.values(), strict=True)):
+            cells = ["" if cell is None else str(cell) for cell in row]
+            # The hub would skip such a row, and the later ones would no longer match their tasks' numbers.
+            if len(cells) > 1 and not any(cells):
+                raise InvalidRequestError(f"row {number} of `each` is empty", "invalid-request", ["remove it"])
+            writer.writerow(cells)
+    return [f"--each={path}", *(f"--input={{{name}}}" for name in files)]

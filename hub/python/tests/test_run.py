@@ -1,0 +1,87 @@
+"""`hub.run`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import forge_hub
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def test_grid_becomes_a_table(hub: forge_hub.Client) -> None:
+    pytest.importorskip("pandas")
+    Path("sim.sh").write_text('echo "{\\"double\\": $(($1 * 2)), \\"state\\": \\"$UNIT\\"}"')
+    each = {"id": ["007", "008"], "rate": 0.5, "n": range(1, 6, 4)}
+    table = hub.run("sh sim.sh {n}", each=each, inputs="sim.sh", env={"UNIT": "<m>"}, time_limit=90.5).result()
+    frame = table.to_pandas()
+    assert frame.iloc[:, :6].to_dict("list") == {
+        "id": ["007", "007", "008", "008"],
+        "rate": [0.5] * 4,
+        "n": [1, 5, 1, 5],
+        "double": [2, 10, 2, 10],
+        "fields.state": ["<m>"] * 4,
+        "state": ["succeeded"] * 4,
+    }
+    assert "&lt;m&gt;" in table._repr_html_()
+
+
+def test_values_arrive_exactly(hub: forge_hub.Client) -> None:
+    values = ["", "a,b;c", '"q"', "1..3", "@x", "two\nlines", " é ", "{task}"]
+    tasks = hub.run(["printf", "%s", "{v}"], each={"v": values}).result()
+    assert [task.log() for task in tasks] == values
+
+
+def test_rows_come_from_dicts_or_a_dataframe(hub: forge_hub.Client) -> None:
+    pandas = pytest.importorskip("pandas")
+    rows = [{"a": 1, "b": 0.1}, {"a": None, "b": 2.0}, {"a": 3, "b": 1e-30}]
+    expected = [{"a": "1", "b": "0.1"}, {"a": "", "b": "2.0"}, {"a": "3", "b": "1e-30"}]
+    for each in (rows, pandas.DataFrame(rows).astype({"a": "Int64"}).set_index("a")):
+        assert [task.params for task in hub.run("true", each=each).result()] == expected
+
+
+def test_each_task_gets_its_file_and_returns_one(hub: forge_hub.Client, tmp_path: Path) -> None:
+    for name in "ab":
+        Path(f"{name}.txt").write_text(name)
+    command = ["sh", "-c", 'cat *.txt > "$1"', "sh", "{text.stem}.out"]
+    job = hub.run(command, each={"text": sorted(tmp_path.glob("*.txt"))}, outputs="{text.stem}.out")
+    assert [task.read(task.outputs[0]) for task in hub.job(job.id).result()] == [b"a", b"b"]
+    assert (job.save("results") / "b.out").read_text() == "b"
+
+
+def test_failure_is_explained_and_only_failed_tasks_are_retried(hub: forge_hub.Client) -> None:
+    script = '[ "$1" = 0 ] || { echo "no luck with $1" >&2; exit 3; }'
+    job = hub.run(["sh", "-c", script, "sh", "{n}"], each={"n": range(3)})
+    with pytest.raises(forge_hub.JobFailedError, match=r"(?s)task 1 and 1 more: .*3.*no luck with 1"):
+        job.result()
+    assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 3), ("failed", 3)]
+    with pytest.warns(forge_hub.ForgeWarning, match="incomplete"):
+        job.save("partial")
+    assert job.retry(time_limit="5m", memory="300M").wait().status()["tasks"]["reused"] == 1
+
+
+def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
+    first = hub.run("seq 1000", log_limit=100)
+    job = hub.run("true", after=first, labels={"k": "a=b"}, cpus=2, memory="300M", network=True, retries=1, gpu=0)
+    request = job.wait().status()["request"]
+    assert (request["labels"], request["after"][0]["job"]) == ({"k": "a=b"}, first.id)
+    assert (request["requirements"]["cpus"], request["requirements"]["mem_bytes_min"]) == (2, 300_000_000)
+    assert (request["spec"]["network"], request["spec"]["retries"]) == (True, 1)
+    assert "\n[3,793 bytes omitted]\n" in first.log()
+
+
+def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> None:
+    with pytest.raises(forge_hub.InvalidRequestError, match="rate") as raised:
+        hub.run("echo {rat}", each={"rate": [1]})
+    assert raised.value.code == "unknown-placeholder"
+    with pytest.raises(forge_hub.InvalidRequestError, match="row 1"):
+        hub.run("true", each=[{"a": 1}, {"b": 1}])
+    with pytest.raises(forge_hub.InvalidRequestError, match="row 1 of `each` is empty"):
+        hub.run("true", each=[{"a": 1, "b": 2}, {"a": None, "b": ""}])
+    with pytest.raises(forge_hub.InvalidRequestError, match="no values"):
+        hub.run("true", each={"a": []})

@@ -1,0 +1,172 @@
+"""Retries and transfers, through a proxy that breaks connections, and against a cluster that loses its leader."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import http.server
+import os
+import pickle
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from cluster import Cluster
+
+import forge_hub
+from forge_hub import _blobs, _transport
+
+
+class Proxy(http.server.ThreadingHTTPServer):
+    """Forwards requests to a hub, and applies the next of `faults` to each one other than HEAD."""
+
+    def __init__(self, target: str) -> None:
+        super().__init__(("127.0.0.1", 0), Forward)
+        self.target = urlsplit(target).netloc
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.faults: list[str] = []
+        self.requests: list[tuple[str, dict[str, str]]] = []
+
+
+class Forward(http.server.BaseHTTPRequestHandler):
+    server: Proxy
+
+    def forward(self) -> None:
+        self.server.requests.append((self.command, dict(self.headers)))
+        fault = self.server.faults.pop(0) if self.server.faults and self.command != "HEAD" else None
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        headers = {name: value for name, value in self.headers.items() if name != "Forge-Nodes"}
+        with contextlib.closing(http.client.HTTPConnection(self.server.target)) as hub:
+            hub.request(self.command, self.path, body[: len(body) // 2] if fault == "cut request" else body, headers)
+            if fault == "cut request":
+                hub.sock.shutdown(socket.SHUT_WR)
+                hub.sock.recv(1)
+                return
+            response = hub.getresponse()
+            data = response.read()
+        if fault == "lose response":
+            return
+        self.send_response_only(response.status)
+        for name, value in response.getheaders():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write({"cut response": data[: len(data) // 2], "corrupt": data[::-1]}.get(fault or "", data))
+
+    do_GET = do_HEAD = do_POST = do_PUT = forward
+
+
+@pytest.fixture
+def proxy(hub: forge_hub.LocalClient) -> Iterator[Proxy]:
+    with Proxy(hub.url) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def client(hub: forge_hub.LocalClient, proxy: Proxy) -> Iterator[forge_hub.Client]:
+    with forge_hub.Client(proxy.url, hub.key) as through_proxy:
+        proxy.requests.clear()
+        yield through_proxy
+
+
+@pytest.fixture
+def dead_url() -> Iterator[str]:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def test_lost_responses_submit_one_job(client: forge_hub.Client, proxy: Proxy) -> None:
+    proxy.faults = ["lose response", "cut response"]
+    job = client.submit_job("null", shards=1, name="only once")
+    assert [method for method, _ in proxy.requests] == ["POST"] * 3
+    assert [each.id for each in client.jobs(name="only once")] == [job.id]
+
+
+def test_giving_up_says_that_the_outcome_is_unknown(
+    client: forge_hub.Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_transport, "RETRY_SECONDS", 0)
+    proxy.faults = ["lose response"] * 2
+    with pytest.raises(forge_hub.UnavailableError, match="may have been applied") as raised:
+        client.submit_job("null", shards=1)
+    assert raised.value.outcome_unknown
+
+
+def test_upload_resumes_and_is_not_repeated(client: forge_hub.Client, proxy: Proxy) -> None:
+    data = os.urandom(6_000_000)
+    proxy.faults = ["cut request"]
+    digest = _blobs.upload(client._transport, [data[:5], b"", data[5:]])
+    assert _blobs.upload(client._transport, [data]) == digest
+    first, *_, resumed, repeated = [int(h["Content-Length"]) for method, h in proxy.requests if method == "PUT"]
+    assert first > resumed > repeated == 0
+    assert _blobs.read_blob(client._transport, digest).getvalue() == data
+
+
+def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy, tmp_path: Path) -> None:
+    data = os.urandom(3_000_000)
+    digest = _blobs.upload(client._transport, [data])
+    proxy.faults = ["corrupt"]
+    with pytest.raises(forge_hub.ForgeError, match="checksum mismatch"):
+        _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    assert list(tmp_path.iterdir()) == []
+
+    proxy.faults = ["cut response"]
+    _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    assert "Range" in proxy.requests[-1][1]
+    assert (tmp_path / "file").read_bytes() == data
+
+
+def test_dead_node_is_skipped(hub: forge_hub.LocalClient, dead_url: str) -> None:
+    with forge_hub.Client(f"{dead_url},{hub.url}", hub.key) as client:
+        assert client.url == hub.url
+    with pytest.raises(forge_hub.UnavailableError, match=f"could not reach {dead_url}") as raised:
+        forge_hub.Client(dead_url, hub.key)
+    assert not raised.value.outcome_unknown
+
+
+def test_proxy_variable_is_honoured_except_for_this_machine(
+    hub: forge_hub.LocalClient, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", proxy.url.replace("//", "//user:p%40ss@"))
+    monkeypatch.setenv("no_proxy", "")
+    forge_hub.Client(hub.url, hub.key).close()
+    forge_hub.Client("http://hub.invalid:7400", hub.key).close()
+    sent = [(headers["Host"], headers["proxy-authorization"]) for _, headers in proxy.requests]
+    assert sent == [("hub.invalid:7400", "Basic dXNlcjpwQHNz")]
+
+
+def test_errors_are_typed_and_carry_the_explanation(hub: forge_hub.LocalClient) -> None:
+    with pytest.raises(forge_hub.InvalidRequestError, match="did you mean `shards`") as raised:
+        hub.submit_job("null", shard=1)
+    copy = pickle.loads(pickle.dumps(raised.value))
+    assert (str(copy), copy.code, copy.problem["status"]) == (str(raised.value), "unknown-field", 422)
+    with pytest.raises(forge_hub.AuthenticationError):
+        forge_hub.Client(hub.url, "fk_wrong")
+    with pytest.raises(forge_hub.NotFoundError):
+        hub.job("j99999999")
+    with pytest.raises(TypeError, match="API key"):
+        pickle.dumps(hub)
+
+
+def test_closed_client_makes_no_requests(client: forge_hub.Client) -> None:
+    client.close()
+    with pytest.raises(forge_hub.ForgeError, match="closed"):
+        client.jobs()
+
+
+def test_client_verifies_tls_and_outlasts_the_leader(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        leader = client.url
+        with pytest.raises(forge_hub.AuthenticationError, match="not trusted"):
+            forge_hub.Client(leader, cluster.key)
+        before = client.monte_carlo("pi", samples=10_000, seed=1)
+        cluster.kill_leader()
+        after = client.monte_carlo("pi", samples=10_000, seed=1)
+        assert before.result() == after.result()
+        assert client.url != leader
+        assert [job.id for job in client.jobs()] == [after.id, before.id]
