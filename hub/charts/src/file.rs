@@ -1,6 +1,7 @@
 //! Standalone SVG files, with a title, notes and their own stylesheet.
 
 use crate::heatmap::{Panel, Panels};
+use crate::time_series::Lines;
 use crate::{COASTLINES, plot, px};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_adapters::results::report::Chart;
@@ -20,6 +21,18 @@ pub fn chart(title: &str, chart: &Chart) -> String {
         svg x=(GUTTER) width=(PLOT_WIDTH) overflow="visible" { (plot(title, chart, PLOT_HEIGHT)) }
     };
     document(title, &chart.notes, (GUTTER + PLOT_WIDTH, PLOT_HEIGHT), content)
+}
+
+/// Returns time series as an SVG document, one below the other.
+pub fn time_series(title: &str, lines: &Lines) -> String {
+    let (mut plots, mut top) = (Vec::new(), 0.0);
+    for (chart, height) in lines.with_heights() {
+        plots.push(html! {
+            svg x=(GUTTER) y=(top) width=(PLOT_WIDTH) overflow="visible" { (plot(&chart.y_label, chart, height)) }
+        });
+        top += height + MARGIN;
+    }
+    document(title, &lines.notes, (GUTTER + PLOT_WIDTH, top - MARGIN), html! { @for one in plots { (one) } })
 }
 
 /// Returns heatmaps as an SVG document, two to a row, with their images and coastlines embedded.

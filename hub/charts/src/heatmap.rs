@@ -5,9 +5,9 @@
 use crate::px;
 use forge_adapters::npy::Header;
 use forge_adapters::results::format::{rounded, rounded_to};
-use forge_adapters::results::report::{Heatmaps, non_finite_warnings};
+use forge_adapters::results::report::{Heatmaps, OutputFile, non_finite_warnings};
 use maud::{Markup, html};
-use std::io::Read;
+use std::io::{Chain, Cursor, Read};
 
 const POSITIVE: [u8; 3] = [214, 69, 65];
 const NEGATIVE: [u8; 3] = [42, 121, 196];
@@ -48,13 +48,10 @@ impl Panels {
     ///
     /// # Errors
     /// A message, if the file cannot be read, is malformed or does not match the raster.
-    pub fn read(heatmaps: &Heatmaps, mut npy: impl Read) -> Result<Panels, String> {
+    pub fn read(heatmaps: &Heatmaps, npy: impl Read) -> Result<Panels, String> {
         let Heatmaps { array, raster, labels, is_masked, .. } = heatmaps;
         let unreadable = |error: std::io::Error| format!("failed to read array `{}`: {error}", array.name);
-        let mut start = Vec::new();
-        npy.by_ref().take(Header::SPAN_BYTES_MAX).read_to_end(&mut start).map_err(unreadable)?;
-        let header = Header::of_prefix(&start, array.file.bytes).map_err(|fault| fault.detail)?;
-        let mut data = start[header.data_start as usize..].chain(npy);
+        let (header, mut data) = open(array, npy)?;
 
         // The element that each pixel shows, in the order of the file.
         let elements = raster.rows.iter().flat_map(|row| raster.columns.iter().map(move |column| row + column));
@@ -96,8 +93,23 @@ impl Panels {
     }
 }
 
+/// Reads the header of a `.npy` file, and returns it with a reader of the elements.
+pub(crate) fn open<R: Read>(array: &OutputFile, mut npy: R) -> Result<(Header, Chain<Cursor<Vec<u8>>, R>), String> {
+    let mut start = Vec::new();
+    let read = npy.by_ref().take(Header::SPAN_BYTES_MAX).read_to_end(&mut start);
+    read.map_err(|error| format!("failed to read array `{}`: {error}", array.name))?;
+    let header = Header::of_prefix(&start, array.file.bytes).map_err(|fault| fault.detail)?;
+    let data = Cursor::new(start.split_off(header.data_start as usize)).chain(npy);
+    Ok((header, data))
+}
+
 /// Reads `count` elements in blocks, and calls `each` with the index of a block's first element and its values.
-fn scan(data: &mut impl Read, header: &Header, count: u64, mut each: impl FnMut(usize, &[f64])) -> std::io::Result<()> {
+pub(crate) fn scan(
+    data: &mut impl Read,
+    header: &Header,
+    count: u64,
+    mut each: impl FnMut(usize, &[f64]),
+) -> std::io::Result<()> {
     let (mut bytes, mut values) = (Vec::new(), Vec::new());
     for first in (0..count).step_by(BLOCK_LEN as usize) {
         let length = BLOCK_LEN.min(count - first);
@@ -277,11 +289,17 @@ mod tests {
     #[test]
     fn pixels_follow_the_raster_and_encode_sign_and_magnitude() {
         let read = read(&[0.0, f64::NAN, -2.0, 1.0], None).expect("a valid array");
-        let decoder = png::Decoder::new(std::io::Cursor::new(read.panels[0].png()));
+        let decoder = png::Decoder::new(Cursor::new(read.panels[0].png()));
         let mut pixels = [0; 16];
         decoder.read_info().and_then(|mut reader| reader.next_frame(&mut pixels)).expect("a valid PNG");
         assert_eq!(pixels.as_chunks().0, [[42, 121, 196, 255], [214, 69, 65, 128], [214, 69, 65, 0], MISSING]);
         assert_eq!((&*read.notes[0], &*read.warnings[0]), ("Values from −2 to 1", "NaN elements: 1"));
+    }
+
+    #[test]
+    fn colour_bar_is_labelled_with_the_largest_magnitude() {
+        let svg = read(&[0.0, 1.0, -2.5, 1.0], None).expect("a valid array").panels[0].svg("", "").into_string();
+        assert!([">−2.5<", ">0<", ">2.5<", "#2a79c4", "#d64541"].iter().all(|part| svg.contains(part)), "{svg}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod heatmap;
 mod plot;
 mod scale;
 pub mod scatter;
+pub mod time_series;
 
 pub use plot::plot;
 pub use scale::Scale;

@@ -39,7 +39,7 @@ pub fn file_list(files: impl ExactSizeIterator<Item = String>) -> String {
 pub fn describe(report: &Report, inputs: &[InputFile]) -> Lines {
     let tables = report.sections.iter().filter_map(|section| match &section.content {
         Content::Chart(_, table) | Content::Table(table) => Some((section.title.into(), aligned(table))),
-        Content::Heatmaps(_) | Content::Video(_) => None,
+        Content::Heatmaps(_) | Content::TimeSeries(_) | Content::Video(_) => None,
     });
     let files =
         report.files.iter().map(|one| format!("{} ({})", output_name(report, one, inputs), bytes(one.file.bytes)));

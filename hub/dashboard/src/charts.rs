@@ -3,6 +3,7 @@
 //! Every chart comes with its data as a table, for screen readers and for copying.
 
 use forge_adapters::results::report::{Chart, Table};
+use forge_charts::time_series::Lines;
 use forge_charts::{percent, plot};
 use maud::{Markup, html};
 
@@ -10,6 +11,8 @@ pub use forge_charts::Scale;
 
 /// In pixels.
 const HEIGHT: f64 = 260.0;
+/// The least that the axis of a [`time_series`] spans, so that the first few bars do not fill it.
+const MINUTES_MIN: usize = 30;
 
 /// A titled chart, with its data in a disclosure below it.
 pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup {
@@ -17,18 +20,30 @@ pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup 
         figure {
             figcaption { h2 { (title) } (chart.notes.join(" · ")) }
             (plot(title, chart, HEIGHT))
-            details class="chart-data" open[is_open] {
-                summary { "Data table" }
-                (table(data))
-            }
+            (data_table(data, is_open))
         }
     }
 }
 
+/// Line charts that share their x axis, with their data in a disclosure below them.
+pub fn lines(title: &str, lines: &Lines) -> Markup {
+    html! {
+        figure {
+            figcaption { h2 { (title) } (lines.notes.join(" · ")) }
+            @for (chart, height) in lines.with_heights() { (plot(&chart.y_label, chart, height)) }
+            (data_table(&lines.table, false))
+        }
+    }
+}
+
+fn data_table(data: &Table, is_open: bool) -> Markup {
+    html! { details class="chart-data" open[is_open] { summary { "Data table" } (table(data)) } }
+}
+
 /// A bar chart of one value per minute, the most recent last.
 pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> Markup {
-    let bars =
-        values.iter().rev().zip(0..).map(|(value, ago)| [-f64::from(ago + 1), -f64::from(ago), *value]).collect();
+    let padded = values.iter().rev().chain(std::iter::repeat(&0.0)).take(values.len().max(MINUTES_MIN));
+    let bars = padded.zip(0..).map(|(value, ago)| [-f64::from(ago + 1), -f64::from(ago), *value]).collect();
     let x_label = "Minutes relative to now".into();
     chart(title, &Chart { x_label, bars, notes: vec![note], ..Chart::default() }, data, false)
 }

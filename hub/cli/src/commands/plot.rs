@@ -5,8 +5,10 @@ use crate::client::{Client, Request};
 use crate::fail::Failure;
 use crate::{ids, output, results};
 use anyhow::Context as _;
-use forge_adapters::results::report::{Content, Report};
+use forge_adapters::results::report::{Content, OutputFile, Report};
 use forge_charts::heatmap::Panels;
+use forge_charts::time_series::Lines;
+use std::fs::File;
 use std::path::Path;
 
 pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
@@ -27,21 +29,34 @@ pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
     Ok(0)
 }
 
-/// Draws the first section that is a chart or a set of heatmaps.
+/// Draws the first section that is a chart, a set of heatmaps or a set of time series.
 async fn draw(client: &Client, report: &Report) -> Result<Option<String>, Failure> {
     for section in &report.sections {
         match &section.content {
             Content::Chart(chart, _) => return Ok(Some(forge_charts::file::chart(section.title, chart))),
             Content::Heatmaps(heatmaps) => {
-                let directory = tempfile::tempdir().context("creating a temporary directory")?;
-                let file = directory.path().join("array");
-                client.get_blob(&heatmaps.array.file.digest, &file).await?;
-                let npy = std::fs::File::open(&file).with_context(|| format!("reading {}", file.display()))?;
-                let panels = Panels::read(heatmaps, npy).map_err(anyhow::Error::msg)?;
+                let panels = read(client, &heatmaps.array, |npy| Panels::read(heatmaps, npy)).await?;
                 return Ok(Some(forge_charts::file::heatmaps(section.title, &panels)));
+            }
+            Content::TimeSeries(series) => {
+                let lines = read(client, &series.array, |npy| Lines::read(series, npy)).await?;
+                return Ok(Some(forge_charts::file::time_series(section.title, &lines)));
             }
             Content::Table(_) | Content::Video(_) => {}
         }
     }
     Ok(None)
+}
+
+/// Downloads an array to a temporary file and passes that to `parse`.
+async fn read<T>(
+    client: &Client,
+    array: &OutputFile,
+    parse: impl FnOnce(File) -> Result<T, String>,
+) -> Result<T, Failure> {
+    let directory = tempfile::tempdir().context("creating a temporary directory")?;
+    let file = directory.path().join("array");
+    client.get_blob(&array.file.digest, &file).await?;
+    let npy = File::open(&file).with_context(|| format!("reading {}", file.display()))?;
+    Ok(parse(npy).map_err(anyhow::Error::msg)?)
 }

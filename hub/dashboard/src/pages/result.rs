@@ -14,6 +14,7 @@ use forge_api::file::output_name;
 use forge_api::job::Job;
 use forge_api::{Code, Problem};
 use forge_charts::heatmap::Panels;
+use forge_charts::time_series::Lines;
 use futures::StreamExt;
 use maud::{Markup, html};
 use std::io;
@@ -62,10 +63,13 @@ impl ResultView {
                         report.warnings.extend(panels.warnings.iter().cloned());
                         heatmap_figure(title, &format!("/jobs/{}/images/{index}", job.id), &panels)
                     }
-                    Err(problem) => {
-                        html! { section { h2 { (title) } p class="muted" { (sentence(&problem.detail)) } } }
-                    }
+                    Err(problem) => unavailable(title, &problem),
                 },
+                Content::TimeSeries(series) => {
+                    let owned = series.clone();
+                    let lines = read_array(session, &series.array, move |npy| Lines::read(&owned, npy)).await;
+                    lines.map_or_else(|problem| unavailable(title, &problem), |lines| charts::lines(title, &lines))
+                }
             });
         }
         let sections = html! {
@@ -89,6 +93,10 @@ pub async fn report(session: &Session, job: &Job) -> Result<Option<Report>, Prob
         Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::PointInTimeUnsupported => Ok(None),
         Err(problem) => Err(problem),
     }
+}
+
+fn unavailable(title: &str, problem: &Problem) -> Markup {
+    html! { section { h2 { (title) } p class="muted" { (sentence(&problem.detail)) } } }
 }
 
 fn headline(report: &Report) -> Markup {
@@ -165,7 +173,17 @@ impl io::Read for BlockingBody {
 }
 
 async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Problem> {
-    let file = heatmaps.array.file;
+    let owned = heatmaps.clone();
+    read_array(session, &heatmaps.array, move |npy| Panels::read(&owned, npy)).await
+}
+
+/// Streams an array through `parse` on a blocking thread.
+async fn read_array<T: Send + 'static>(
+    session: &Session,
+    array: &OutputFile,
+    parse: impl FnOnce(BlockingBody) -> Result<T, String> + Send + 'static,
+) -> Result<T, Problem> {
+    let file = array.file;
     if file.bytes > ARRAY_BYTES_MAX {
         let detail =
             format!("the array exceeds the preview limit of {} MiB; use forge job plot", ARRAY_BYTES_MAX >> 20);
@@ -173,8 +191,8 @@ async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Proble
     }
     let permit = session.api.array_permit().await?;
     let chunks = session.api.get_raw(&format!("/v1/blobs/{}", file.digest)).await?.into_body().into_data_stream();
-    let (npy, heatmaps) = (BlockingBody { chunks, unread: Bytes::new(), runtime: Handle::current() }, heatmaps.clone());
-    let read = spawn_blocking(move || (Panels::read(&heatmaps, npy), permit).0).await;
+    let npy = BlockingBody { chunks, unread: Bytes::new(), runtime: Handle::current() };
+    let read = spawn_blocking(move || (parse(npy), permit).0).await;
     read.unwrap_or_else(|error| Err(error.to_string())).map_err(|detail| Problem::new(Code::Internal, detail))
 }
 

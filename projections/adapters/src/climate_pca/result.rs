@@ -3,7 +3,7 @@
 use super::map::{self, Outline};
 use crate::fields::{Field, list, optional, required};
 use crate::results::format::{counted, estimate, grouped, percent};
-use crate::results::report::{Content, Heatmaps, Report, Summary, Table};
+use crate::results::report::{Content, Heatmaps, Report, Summary, Table, TimeSeries};
 use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -14,6 +14,8 @@ use serde_json::Value;
 
 /// Number of leading modes that have columns of their own in a sweep.
 const NUMBERED_MODES_MAX: usize = 10;
+/// The principal components that are drawn: those of the modes that have a map.
+const PC_LABELS: [&str; Heatmaps::SLICES_MAX] = ["PC 1", "PC 2", "PC 3", "PC 4", "PC 5", "PC 6"];
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClimatePcaResult {
@@ -113,9 +115,10 @@ impl Document for ClimatePcaResult {
             report.statistic("Degenerate modes", format!("{} (North's rule)", pairs.join(", ")));
         }
         let eofs = self.eofs.map(|file| report.file("eofs", "EOFs", "npy", file));
-        if let Some(file) = self.pcs {
-            report.file("pcs", "Principal components", "npy", file);
-        }
+        let pcs = self.pcs.map(|file| report.file("pcs", "Principal components", "npy", file));
+        let mode_count = self.eigenvalues.len();
+        let omitted = (mode_count > Heatmaps::SLICES_MAX)
+            .then(|| format!("First {} of {mode_count} modes", Heatmaps::SLICES_MAX));
         if let Some(file) = self.netcdf {
             report.file("netcdf", "EOFs and PCs with coordinates", "nc", file);
         }
@@ -126,10 +129,12 @@ impl Document for ClimatePcaResult {
             let (raster, mut notes) = map::raster(&grid);
             let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
             let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
-            if self.eigenvalues.len() > Heatmaps::SLICES_MAX {
-                notes.push(format!("First {} of {} modes", Heatmaps::SLICES_MAX, self.eigenvalues.len()));
-            }
+            notes.extend(omitted.clone());
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
+        }
+        if let Some(array) = pcs {
+            let (labels, notes) = (PC_LABELS.into_iter().take(mode_count).collect(), omitted.into_iter().collect());
+            report.section("Principal components", Content::TimeSeries(TimeSeries { array, labels, notes }));
         }
         report.plot_hint = Some("submit the job with `outputs=eofs` to get maps");
         report.section("Modes", Content::Table(self.modes()));

@@ -66,7 +66,7 @@ pub struct Report {
     pub caption: String,
     /// Labels in sentence case, with formatted values.
     pub statistics: Vec<(String, String)>,
-    /// `forge job plot` draws the first section that is a chart or a set of heatmaps.
+    /// `forge job plot` draws the first section that is a chart, a set of heatmaps or a set of time series.
     pub sections: Vec<Section>,
     pub warnings: Vec<String>,
     pub files: Vec<OutputFile>,
@@ -118,6 +118,7 @@ pub enum Content {
     Chart(Chart, Table),
     Table(Table),
     Heatmaps(Heatmaps),
+    TimeSeries(TimeSeries),
     /// A video that browsers can play.
     Video(OutputFile),
 }
@@ -171,6 +172,15 @@ pub struct Heatmaps {
 
 impl Heatmaps {
     pub const SLICES_MAX: usize = 6;
+}
+
+/// Columns of a `.npy` matrix in C order that has a row per time step, each drawn as a line around zero.
+#[derive(Clone, Debug)]
+pub struct TimeSeries {
+    pub array: OutputFile,
+    /// A label for each of the leading columns; the others are not drawn.
+    pub labels: Vec<&'static str>,
+    pub notes: Vec<String>,
 }
 
 /// Maps pixels to the elements of a slice: pixel (r, c) shows element `rows[r] + columns[c]`.

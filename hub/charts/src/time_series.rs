@@ -1,0 +1,133 @@
+//! The columns of an array as line charts over its rows.
+//!
+//! A long series is drawn as the means of consecutive rows inside a band of their extremes, so that no peak is lost.
+
+use crate::heatmap::{open, scan};
+use forge_adapters::results::format::{grouped, rounded};
+use forge_adapters::results::report::{Chart, Series, Table, TimeSeries};
+use std::io::Read;
+
+/// Maximum number of points in a line.
+const POINTS_MAX: u64 = 300;
+const X_LABEL: &str = "Time step";
+
+/// The charts of a [`TimeSeries`] section.
+#[derive(Clone, Debug)]
+pub struct Lines {
+    /// One for each column, labelled on its y axis. Only the last has an x axis, which they share.
+    pub charts: Vec<Chart>,
+    /// The points of all charts.
+    pub table: Table,
+    pub notes: Vec<String>,
+}
+
+/// The values of one column in consecutive rows.
+#[derive(Clone, Copy)]
+struct Bin {
+    sum: f64,
+    min: f64,
+    max: f64,
+}
+
+impl Lines {
+    /// Reads the `.npy` file that `series` refers to, in one pass and keeping only the points in memory.
+    ///
+    /// # Errors
+    /// A message, if the file cannot be read, is malformed or is not a matrix with a column for each label.
+    pub fn read(series: &TimeSeries, npy: impl Read) -> Result<Lines, String> {
+        let TimeSeries { array, labels, .. } = series;
+        let (header, mut data) = open(array, npy)?;
+        let (rows, columns) = match header.shape[..] {
+            [rows, columns] if !header.fortran && rows > 0 && columns >= labels.len().max(1) as u64 => {
+                (rows, columns as usize)
+            }
+            _ => return Err(format!("array `{}` does not have the expected layout", array.name)),
+        };
+        let width = rows.div_ceil(POINTS_MAX);
+        let empty = Bin { sum: 0.0, min: f64::INFINITY, max: f64::NEG_INFINITY };
+        let mut bins = vec![vec![empty; labels.len()]; rows.div_ceil(width) as usize];
+        let scanned = scan(&mut data, &header, header.count(), |first, values| {
+            for (index, &value) in (first..).zip(values) {
+                if let Some(bin) = bins[index / columns / width as usize].get_mut(index % columns) {
+                    *bin = Bin { sum: bin.sum + value, min: bin.min.min(value), max: bin.max.max(value) };
+                }
+            }
+        });
+        scanned.map_err(|error| format!("failed to read array `{}`: {error}", array.name))?;
+
+        let mut lines = vec![Series::default(); labels.len()];
+        let mut table = Table { columns: [&[X_LABEL][..], &labels[..]].concat(), ..Table::default() };
+        for (first, bins) in (0..rows).step_by(width as usize).zip(&bins) {
+            let last = (first + width).min(rows) - 1;
+            let mut cells =
+                vec![if last == first { grouped(first) } else { format!("{}–{}", grouped(first), grouped(last)) }];
+            for (line, bin) in lines.iter_mut().zip(bins) {
+                let (at, mean) = ((first + last) as f64 / 2.0, bin.sum / (last - first + 1) as f64);
+                line.points.push([at, mean]);
+                line.band.extend((width > 1).then_some([at, bin.min, bin.max]));
+                cells.push(rounded(mean));
+            }
+            table.rows.push(cells);
+        }
+        let chart = |(column, line): (usize, Series)| {
+            let magnitudes = bins.iter().flat_map(|bins| [bins[column].min.abs(), bins[column].max.abs()]);
+            let largest = magnitudes.filter(|value| value.is_finite()).fold(0.0, f64::max);
+            let limit = if largest > 0.0 { largest * 1.05 } else { 1.0 };
+            Chart {
+                x_label: if column + 1 == labels.len() { X_LABEL.into() } else { String::new() },
+                y_label: labels[column].into(),
+                y_range: Some([-limit, limit]),
+                series: vec![line],
+                ..Chart::default()
+            }
+        };
+        let mut notes = series.notes.clone();
+        notes.extend((width > 1).then(|| format!("Mean and range of every {} time steps", grouped(width))));
+        Ok(Lines { charts: lines.into_iter().enumerate().map(chart).collect(), table, notes })
+    }
+
+    /// Returns each chart with the height in pixels that gives all the same plot area.
+    pub fn with_heights(&self) -> impl Iterator<Item = (&Chart, f64)> {
+        self.charts.iter().map(|chart| (chart, if chart.x_label.is_empty() { 136.0 } else { 170.0 }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::npy::{Dtype, Header};
+    use forge_adapters::results::report::Report;
+
+    /// Reads the first two columns.
+    fn read(shape: &[u64], values: impl IntoIterator<Item = f64>) -> Result<Lines, String> {
+        let mut npy = Header::c_order(Dtype::F64, shape).encode();
+        npy.extend(values.into_iter().flat_map(f64::to_le_bytes));
+        let file = (format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest"), npy.len() as u64).into();
+        let array = Report::default().file("pcs", "PCs", "npy", file);
+        Lines::read(&TimeSeries { array, labels: vec!["PC 1", "PC 2"], notes: Vec::new() }, npy.as_slice())
+    }
+
+    #[test]
+    fn short_series_is_drawn_point_by_point() {
+        let lines = read(&[2, 3], [1.0, -20.0, 9.0, 3.0, 4.0, 9.0]).expect("a valid array");
+        let second = &lines.charts[1];
+        assert_eq!(second.series[0].points, [[0.0, -20.0], [1.0, 4.0]]);
+        assert_eq!((second.y_range, second.series[0].band.len()), (Some([-21.0, 21.0]), 0));
+        assert_eq!(lines.table.rows[1], ["1", "3", "4"]);
+    }
+
+    #[test]
+    fn long_series_keeps_its_peaks() {
+        let values = (0..30_001).flat_map(|row| [f64::from(row), if row == 20_000 { 101.0 } else { 0.0 }, 7.0]);
+        let lines = read(&[30_001, 3], values).expect("a valid array");
+        assert_eq!(lines.notes, ["Mean and range of every 101 time steps"]);
+        assert_eq!(lines.charts[0].series[0].points.last(), Some(&[29_998.5, 29_998.5]));
+        let spiky = &lines.charts[1].series[0];
+        assert_eq!((spiky.points[198], spiky.band[198]), ([20_048.0, 1.0], [20_048.0, 0.0, 101.0]));
+    }
+
+    #[test]
+    fn array_with_too_few_columns_is_rejected() {
+        assert!(read(&[2, 1], [1.0, 2.0]).is_err() && read(&[2], [1.0, 2.0]).is_err());
+    }
+}
