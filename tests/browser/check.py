@@ -57,6 +57,8 @@ def main(forge, chromium, directory, *selected):
             run("tasks-no-js", lambda page, _: workflows.tasks_without_javascript(page, hub), java_script_enabled=False)
             run("live-log", lambda page, _: workflows.live_log(page, hub))
             run("upload", lambda page, _: workflows.upload(page, hub))
+            run("failed-job", lambda page, _: workflows.failed_job(page, hub))
+            run("add-agent", lambda page, monitor: workflows.add_agent(page, hub, monitor, screenshots))
             run("payout", lambda page, _: workflows.payout(page, hub))
             run("failover", lambda page, _: workflows.failover(page, hub))
             browser.close()

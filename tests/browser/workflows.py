@@ -1,11 +1,12 @@
-"""End-to-end user workflows: keyboard only, without JavaScript, tasks and their logs, file upload, payouts and leader failover."""
+"""End-to-end user workflows: keyboard only, without JavaScript, tasks and their logs, file upload, failed jobs,
+adding an agent, payouts and leader failover."""
 
 import re
 
 from playwright.sync_api import expect
 
 from fixtures import npy
-from pages import log_in
+from pages import inspect, log_in
 
 TABS_MAX = 120
 FOCUS = """() => { const one = document.activeElement;
@@ -165,6 +166,45 @@ def upload(page, hub):
     page.get_by_role("button", name="Submit").click()
     expect(page.locator(".page-header .status")).to_have_text("Succeeded")
     expect(page.locator("#result")).to_contain_text("30")
+
+
+def failed_job(page, hub):
+    """Finds two failed jobs, and follows the next step that each one suggests."""
+    late = hub.submit("too-late", "null", SLOW, limits={"deadline": "1s"})
+    assert hub.wait(late) == "failed"
+    log_in(page, hub.urls[0], hub.client_key)
+    page.locator("#results").get_by_role("link", name="too-late").click()
+    expect(page.get_by_text("did not finish within")).to_have_count(1)
+    expect(page.get_by_label("Deadline")).to_have_value("2s")
+    page.get_by_role("button", name="Retry job").click()
+    expect(page.get_by_label("Deadline")).to_have_value("4s")
+    page.goto(f"{hub.urls[0]}/jobs?search=not-a-video")
+    page.get_by_role("link", name="not-a-video").click()
+    expect(page.locator("#failure")).to_contain_text("Invalid data found")
+    assert page.locator("main").inner_text().count("Invalid data found") == 1
+    page.get_by_role("link", name="Edit and resubmit").click()
+    expect(page.get_by_label("Name")).to_have_value("not-a-video")
+
+
+def add_agent(page, hub, monitor, screenshots):
+    """Creates a provider and a reusable token, starts an agent with it, and revokes it."""
+    log_in(page, hub.urls[0], hub.admin_key)
+    page.get_by_role("link", name="Agents", exact=True).click()
+    page.get_by_role("link", name="Add agents").click()
+    page.locator("[name=provider]").select_option(label="New provider")
+    page.get_by_label("Name of the new provider").fill("basement")
+    page.locator("[name=reusable]").select_option(label="Any number")
+    page.get_by_role("button", name="Create token").click()
+    token = re.fullmatch(r"FORGE_AGENT_TOKEN=(\S+) forge agent run --data agent", page.locator("#start pre").inner_text())[1]
+    inspect(page, monitor, "agent-token", screenshots)
+    page.get_by_role("link", name="View new agents").click()
+    expect(page.get_by_text("No matching agents")).to_be_visible()
+    hub.start("basement", "agent", "run", "--token", token, "--slots", 1, "--data", hub.directory / "basement")
+    expect(page.locator("#agents tbody tr")).to_contain_text("basement")
+    page.get_by_role("link", name="Add agents").click()
+    inspect(page, monitor, "agent-tokens", screenshots)
+    page.locator("#tokens tr", has_text="basement").get_by_role("button", name="Revoke").click()
+    expect(page.locator("#tokens")).to_have_count(0)
 
 
 def payout(page, hub):

@@ -133,6 +133,8 @@ pub fn routes(node: Node) -> Router {
         .route("/files", post(pages::files::upload))
         .route("/files/{digest}", get(pages::files::blob))
         .route("/agents", get(pages::agents::show))
+        .route("/agents/new", get(pages::enrolment::show).post(pages::enrolment::create))
+        .route("/enrolments/{id}/revoke", post(pages::enrolment::revoke))
         .route("/agents/{id}", get(pages::agent::show))
         .route("/agents/{id}/{verb}", post(pages::agent::change))
         .route("/providers", get(pages::providers::list))

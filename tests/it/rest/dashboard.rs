@@ -102,7 +102,7 @@ async fn all_links_are_local_and_resolve() {
             "{path} has inline scripts or styles"
         );
     }
-    for page in ["/jobs/new", "/agents", "/providers", "/log", "/ledger", "/cluster"] {
+    for page in ["/jobs/new", "/agents", "/agents/new", "/providers", "/log", "/ledger", "/cluster"] {
         assert!(known.contains(page), "no page links to {page}: {known:?}");
     }
     let shown = browser.get(&format!("/jobs/{}", job.id)).await.text;
@@ -169,7 +169,7 @@ async fn jobs_of_other_projects_are_hidden() {
     {
         assert_eq!(chosen.get(&path).await.status, 404, "{path}");
     }
-    for path in ["/agents", "/cluster"] {
+    for path in ["/agents", "/agents/new", "/cluster"] {
         assert_eq!(chosen.get(path).await.status, 403, "{path}");
     }
 }
@@ -188,7 +188,7 @@ async fn provider_sees_only_its_own_pages() {
     let key = admin.post("/v1/keys", json!({"label": "ops", "provider": own})).await.is(201).text("key");
     let browser = Browser::log_in(&admin.with_key(&key)).await.with_project(PROJECT);
     assert_eq!(browser.get("/").await.location, "/agents");
-    for path in ["/agents", &format!("/agents/{agent}"), "/providers", "/log", "/providers?at=1"] {
+    for path in ["/agents", "/agents/new", &format!("/agents/{agent}"), "/providers", "/log", "/providers?at=1"] {
         let Page { status, text, .. } = browser.get(path).await;
         assert!(status == 200 && text.contains("own-name"), "{path}: {text}");
         let leak =
@@ -266,13 +266,14 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let (path, named) = (format!("/v1/blobs/{member}"), [("content-disposition", "attachment; filename=sst.nc")]);
     client.try_send(Method::PUT, &path, &named, Some(file.to_vec())).await.expect("a response").is(201);
     let spec = json!({"members": [member], "layout": "netcdf", "var": "t", "weights": "none", "modes": 2, "mask": "fill",
-        "outputs": ["eofs"]});
+        "outputs": ["eofs", "pcs"]});
     let job = Job::submit(&client, json!({"kind": "climate_pca", "spec": spec})).await;
     job.result(&client).await;
     let browser = Browser::log_in(&client).await;
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
     // The file covers longitudes 0 to 6 and latitudes 80 to -80 in steps of 40.
     assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
+    assert!(page.contains("<title>PC 2</title>") && page.contains(">Time step<"), "{page}");
     assert!(page.contains(";name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);

@@ -1,7 +1,7 @@
 //! The agent list, with a breakdown by region and CPU class, and the verification settings.
 
 use super::log::FAILED_CHECKS;
-use super::providers;
+use super::{enrolment, providers};
 use crate::api::with_query;
 use crate::charts::bar;
 use crate::components::{
@@ -47,11 +47,12 @@ pub struct Params {
     class: String,
     provider: String,
     slow: String,
+    enrolment: String,
     page: String,
 }
 
 impl Params {
-    fn filters(&self) -> [(&'static str, &str); 6] {
+    fn filters(&self) -> [(&'static str, &str); 7] {
         [
             ("state", &self.state),
             ("trust_level", &self.trust_level),
@@ -59,6 +60,7 @@ impl Params {
             ("class", &self.class),
             ("provider", &self.provider),
             ("slow", &self.slow),
+            ("enrolment", &self.enrolment),
         ]
     }
 
@@ -83,20 +85,15 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let next_url = |token: &str| with_query("/agents", params.filters().into_iter().chain([("page", token)]));
     // The API has no count of the agents that match a filter.
     let total = (!params.is_filtered()).then_some(summary.total);
+    let actions = html! {
+        @if !session.is_provider() { a class="btn" href="/providers" { "Providers" } }
+        (enrolment::add_button(&session))
+    };
     let main = html! {
-        (page_header("Agents", None, html! { @if !session.is_provider() { a class="btn" href="/providers" { "Providers" } } }))
+        (page_header("Agents", None, actions))
         @if summary.total == 0 {
             (empty_state("No agents", html! {
-                p class="muted" { "Create an enrolment token, then use it on the machine that will run the agent:" }
-                pre {
-                    @if session.is_provider() {
-                        "forge agents invite\n"
-                    } @else {
-                        "forge provider create my-machines\n"
-                        "forge agents invite --provider my-machines\n"
-                    }
-                    "forge agent run --token TOKEN --data agent"
-                }
+                p class="muted" { "Jobs run on agents. A machine appears here as soon as its agent has enrolled." }
             }))
         } @else {
             (stats.stats())
@@ -104,7 +101,15 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             section #agents {
                 h2 { "All agents" }
                 (filter_form(&params, &summary))
-                (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent, &providers))))
+                @if agents.data.is_empty() {
+                    (empty_state("No matching agents", html! {
+                        @if !params.enrolment.is_empty() {
+                            p class="muted" { "An agent appears here as soon as it has enrolled with this token." }
+                        }
+                    }))
+                } @else {
+                    (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent, &providers))))
+                }
                 (pagination(agents.data.len(), total, "agent", agents.next_page_token.as_deref().map(next_url)))
             }
             @if let Some(settings) = &settings { (verification(&session, settings)) }
@@ -183,7 +188,12 @@ fn groups(groups: &[AgentGroup]) -> Markup {
 fn filter_form(params: &Params, summary: &AgentSummary) -> Markup {
     let states = AgentState::ALL.map(|state| (state.name(), summary.by_state.get(&state)));
     let levels = TrustLevel::ALL.map(|level| (level.name(), summary.by_trust_level.get(&level)));
-    let text_filters = [("region", &params.region), ("class", &params.class), ("provider", &params.provider)];
+    let text_filters = [
+        ("region", &params.region),
+        ("class", &params.class),
+        ("provider", &params.provider),
+        ("enrolment", &params.enrolment),
+    ];
     html! {
         form class="form" role="search" action="/agents" {
             @for (name, value) in text_filters {

@@ -1,5 +1,6 @@
-//! The cluster page: leader, fault tolerance and node health.
+//! The cluster page: leader, fault tolerance, node health and latency.
 
+use super::latency;
 use crate::api::with_query;
 use crate::components::{MISSING, Properties, empty_state, label, link, page_header, status, table};
 use crate::form::Form;
@@ -62,6 +63,7 @@ pub async fn show(session: Session) -> PageResult {
             }
             (table(&columns, cluster.members.iter().map(|member| row(&session, member, has_actions))))
         }
+        (latency::section(&session).await?)
     };
     let command = "forge cluster status";
     Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: true, main }))
@@ -116,7 +118,7 @@ pub async fn invite(session: Session) -> PageResult {
                 (session.clock.minutes(&invite.expires_at))
                 " and will not be shown again."
             }
-            pre tabindex="0" {
+            pre class="copy" tabindex="0" {
                 "forge hub init --data hub --join " (invite.token.unwrap_or_default()) "\nforge hub run --data hub"
             }
         }

@@ -11,7 +11,9 @@ const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type",
 
 pub fn table(session: &Session, events: &[CloudEvent]) -> Markup {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
-        html! { tr id={ "e" (event.id) } { (leading_cells(session, event)) td { (describe(event)) (api_key(event)) } } }
+        // The job's page states the cause at its top.
+        let text = if event.name() == "job.failed" { "Job failed".into() } else { describe(event) };
+        html! { tr id={ "e" (event.id) } { (leading_cells(session, event)) td { (text) (api_key(event)) } } }
     });
     components::table(&COLUMNS, rows)
 }

@@ -31,7 +31,7 @@ pub fn section(explanation: &Explanation) -> Markup {
                 dl class="properties left" {
                     @for suggestion in &explanation.suggestions {
                         dt {
-                            code { (suggestion.change) }
+                            (sentence(&suggestion.change))
                             @if let Some(command) = &suggestion.command { br; code { (command) } }
                         }
                         dd {
@@ -47,7 +47,7 @@ pub fn section(explanation: &Explanation) -> Markup {
 }
 
 /// Renders the output of the last failed attempt, if there is one.
-pub fn last_failure(explanation: &Explanation) -> Markup {
+fn last_failure(explanation: &Explanation) -> Markup {
     html! {
         @if let Some(failure) = &explanation.last_failure {
             h3 { "Output of attempt " code { (failure.attempt) } }

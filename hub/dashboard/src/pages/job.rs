@@ -2,10 +2,10 @@
 
 use super::command::{self, Command};
 use super::result::ResultView;
-use super::{convergence, dependencies, events, explanation, sweep, timeline};
+use super::{convergence, dependencies, events, explanation, failure, sweep, timeline};
 use crate::api::with_query;
 use crate::components::{
-    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
+    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, status, unit_of,
 };
 use crate::form::Form;
 use crate::layout::{self, Page};
@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
 use forge_api::event::CloudEvent;
 use forge_api::explain::Explanation;
-use forge_api::job::{Job, JobError, JobResult, JobState};
+use forge_api::job::{Job, JobResult, JobState};
 use forge_api::page;
 use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
@@ -85,7 +85,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         } @else if !is_final && job.waiting_for.is_empty() {
             (progress(&session, &job))
         }
-        @if let Some(error) = error { (failure(&job, error, explanation.as_ref())) }
+        @if let Some(error) = error { (failure::section(&session, &job, &request, error, explanation.as_ref())) }
         @if !is_final || job.progress.planned == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)
@@ -162,7 +162,8 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             @if let Some(menu) = command.and_then(Command::retry_menu) {
                 (menu)
             } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
-                (button("retry", "primary"))
+                // A failure has its own suggestion, which is seldom to retry unchanged.
+                (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
             }
             (confirmation("Delete", "danger", &url("delete"), html! {
                 p { "This deletes the job, its result and its output files, and cannot be undone. Input files are kept." }
@@ -200,24 +201,6 @@ fn recall_notice() -> Markup {
         section #recalled class="failure" {
             h2 { "Recalled" }
             p { "This result contains unchecked results from an agent that was later proven wrong. Retry the job." }
-        }
-    }
-}
-
-/// Renders why the job failed or was cancelled.
-fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Markup {
-    let is_cancelled = job.state == JobState::Cancelled;
-    html! {
-        section #failure class=(if is_cancelled { "empty" } else { "failure" }) {
-            @if is_cancelled {
-                h2 { "Cancellation reason" }
-                p { @if error.detail.is_empty() { "None given." } @else { (error.detail) } }
-            } @else {
-                h2 { "Error: " code { (error.code) } }
-                p { (sentence(&error.detail)) }
-            }
-            @if job.tasks.is_none() { p class="muted" { "The project is not charged for unfinished shards." } }
-            @if let Some(explanation) = explanation { (explanation::last_failure(explanation)) }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The latency section of the overview, from the metrics of the node that serves the page.
+//! The latency section of the cluster page, from the metrics of the node that serves the page.
 
 use crate::charts::{Scale, whisker};
 use crate::components::table;

@@ -1,10 +1,10 @@
-//! The overview page: issues that need attention, throughput, running jobs and the queue.
+//! The overview page: active jobs, recent results, and any issues that need attention.
 
 use super::jobs::{self, RUNNING, WAITING, count, state_filter};
-use super::{agents, latency};
+use super::{agents, job};
 use crate::api::with_query;
 use crate::charts::{bar, time_series};
-use crate::components::{Properties, capitalize, inline_code, link, name_of, page_header, table};
+use crate::components::{Properties, capitalize, inline_code, job_summary, link, name_of, page_header, status, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -31,6 +31,11 @@ const DISK_FREE_BYTES_MIN: u64 = 5 << 30;
 const CREDITS_MIN: f64 = 1.0;
 /// Maximum number of unschedulable jobs to report.
 const UNSCHEDULABLE_JOBS_MAX: usize = 3;
+/// Maximum number of active jobs, and of results, that are listed.
+const ROWS_MAX: usize = 8;
+/// The API lists jobs by submission, so the latest results are picked from this many finished jobs.
+const FINISHED_SEEN_MAX: &str = "50";
+const FINISHED: &[JobState] = &[JobState::Succeeded, JobState::Failed, JobState::Cancelled];
 
 /// Something that needs attention.
 struct Issue {
@@ -73,7 +78,7 @@ pub async fn show(session: Session) -> PageResult {
 
     let mut issues = cluster.as_ref().map(cluster_issues).unwrap_or_default();
     issues.extend(agent_issues(&session, agents.as_ref()).await?);
-    issues.extend(project_issues(project, &last_day, &waiting));
+    issues.extend(project_issues(project, &waiting));
     let health = match issues.len() as u64 {
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },
@@ -87,12 +92,12 @@ pub async fn show(session: Session) -> PageResult {
             "Busy agents",
             busy.map(|(connected, busy)| format!("{} of {}", grouped(busy), grouped(connected))),
         )
-        .add("Available credits", credits(&project.available))
-        .add("Reserved credits", credits(&project.escrow));
-    let (heading, listed) = match running.is_empty() {
-        true => ("Recent jobs", &list(&[], "10").await?),
-        false => ("Running jobs", &running),
-    };
+        .add("Available credits", credits(&project.available));
+    let active: Vec<&Job> = running.iter().chain(&waiting).take(ROWS_MAX).collect();
+    let unlisted = count(&unfinished, &[WAITING, RUNNING].concat()).saturating_sub(active.len() as u64);
+    let mut finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
+    finished.sort_by(|one, other| other.ended_at.cmp(&one.ended_at));
+    finished.truncate(ROWS_MAX);
     let main = html! {
         (page_header("Overview", None, jobs::new_job_button(&session)))
         (stats.stats())
@@ -107,20 +112,70 @@ pub async fn show(session: Session) -> PageResult {
                 }
             }
         }
+        @if active.is_empty() && finished.is_empty() {
+            (jobs::table(&session, &[]))
+        } @else {
+            section #active {
+                div class="row between" { h2 { "Active jobs" } a href="/jobs" { "All jobs" } }
+                @if active.is_empty() {
+                    p class="muted" { "Nothing is running or waiting." }
+                } @else {
+                    (job_table(&session, active.iter().copied(), ["Progress", "Elapsed", "Submitted"]))
+                }
+                @if unlisted > 0 {
+                    @let url = with_query("/jobs", [("state", &*state_filter(&[WAITING, RUNNING].concat()))]);
+                    p class="intro" { (link(&url, counted(unlisted, "more job"))) }
+                }
+            }
+        }
+        @if !finished.is_empty() {
+            section #results {
+                h2 { "Recent results" }
+                (job_table(&session, finished.iter(), ["Result", "Duration", "Finished"]))
+            }
+        }
+        // A short list already says why each job is waiting.
+        @if unlisted > 0 { (queue(running.iter().chain(&waiting))) }
         div class=(if activity.is_some() { "with-sidebar" } else { "two-columns" }) {
             @if let Some(activity) = &activity {
                 section #throughput { (throughput(activity, is_cluster_wide)) }
             }
             (last_day_section(&last_day))
         }
-        section #jobs {
-            div class="row between" { h2 { (heading) } a href="/jobs" { "All jobs" } }
-            (jobs::table(&session, listed))
-        }
-        (queue(running.iter().chain(&waiting)))
-        @if is_cluster_wide { (latency::section(&session).await?) }
     };
     Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge top", is_live: true, main }))
+}
+
+/// Renders active or finished jobs. The labels are those of the columns that differ between the two.
+fn job_table<'j>(
+    session: &Session,
+    jobs: impl Iterator<Item = &'j Job>,
+    [summary, duration, time]: [&str; 3],
+) -> Markup {
+    let columns = [
+        ("Job", "name"),
+        ("State", "state"),
+        (summary, ""),
+        ("Kind", "brief hide-md"),
+        (duration, "brief num hide-sm"),
+        (time, "brief num hide-sm"),
+    ];
+    let rows = jobs.map(|job| {
+        html! {
+            tr #(job.id) {
+                th scope="row" {
+                    a href={ "/jobs/" (job.id) } { (name_of(job)) }
+                    @if job.name.is_some() { " " span class="id muted hide-sm" { (job.id) } }
+                }
+                td { (status(job.state.name())) }
+                td class="wrap" { (job_summary(job)) }
+                td class="hide-md" { (job.kind) }
+                td class="num hide-sm" { (job::duration(session, job)) }
+                td class="num hide-sm" { (session.clock.minutes(job.ended_at.as_ref().unwrap_or(&job.created_at))) }
+            }
+        }
+    });
+    html! { div class="job-list" { (table(&columns, rows)) } }
 }
 
 fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
@@ -165,7 +220,7 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
         }
     }
     if agents.is_some_and(|agents| agents.groups.is_empty()) {
-        let detail = "Jobs cannot run until an agent connects. Create an enrolment token with `forge agents invite`.";
+        let detail = "Jobs cannot run until an agent connects.";
         issues.push(issue("error", "No connected agents", detail, "/agents"));
     }
     if session.may_change(Scope::ClusterAdmin) {
@@ -178,18 +233,13 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
     Ok(issues)
 }
 
-fn project_issues(project: &Project, last_day: &JobSummary, waiting: &[Job]) -> Vec<Issue> {
+fn project_issues(project: &Project, waiting: &[Job]) -> Vec<Issue> {
     let mut issues = Vec::new();
     let is_unschedulable =
         |job: &&Job| job.waiting_reason.as_ref().is_some_and(|reason| reason.code == Reason::NoMatchingAgent);
     for job in waiting.iter().filter(is_unschedulable).take(UNSCHEDULABLE_JOBS_MAX) {
         let detail = format!("No connected agent meets the requirements of job {}.", name_of(job));
         issues.push(issue("warn", "Unschedulable job", detail, format!("/jobs/{}", job.id)));
-    }
-    let failed = count(last_day, &[JobState::Failed]);
-    if failed > 0 {
-        let detail = format!("{} failed in the last 24 hours.", counted(failed, "job"));
-        issues.push(issue("warn", "Failed jobs", detail, "/jobs?state=failed&since=day"));
     }
     if project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
         let detail =
@@ -218,7 +268,7 @@ fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
 
 fn last_day_section(summary: &JobSummary) -> Markup {
     let mut rows = Properties::new().add("Submitted", link("/jobs?since=day", grouped(summary.total)));
-    for state in [JobState::Succeeded, JobState::Failed, JobState::Cancelled] {
+    for &state in FINISHED {
         let url = with_query("/jobs", [("state", state.name()), ("since", "day")]);
         rows = rows.add(capitalize(state.name()), link(&url, grouped(count(summary, &[state]))));
     }

@@ -4,7 +4,7 @@ use crate::components::confirmation;
 use crate::form::{Form, GIB};
 use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
 use forge_adapters::fields::duration;
-use forge_api::change::RetryRequest;
+use forge_api::change::{LimitsChangeRequest, RetryRequest};
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{binary_bytes, counted, span};
 use forge_api::task::{Cause, FailureGroup};
@@ -117,7 +117,10 @@ pub fn request(form: &Form) -> Result<RetryRequest, Problem> {
             || Problem::new(Code::InvalidRequest, format!("{label} must be a number of GiB above 0, not `{text:.40}`"));
         requirements.insert(name.into(), form.gib(name).filter(|bytes| *bytes > 0).ok_or_else(invalid)?.into());
     }
+    let [max_credits, deadline] = ["max_credits", "deadline"].map(|name| form.non_empty(name).map(Some));
+    let has_limits = max_credits.is_some() || deadline.is_some();
     Ok(RetryRequest {
+        limits: has_limits.then_some(Some(LimitsChangeRequest { max_credits, deadline, max_attempts: None })),
         requirements: Some(requirements).filter(|requirements| !requirements.is_empty()),
         time_limit: form.non_empty("time_limit"),
         failed_only: form.find("failed_only").map(|_| true),

@@ -1,0 +1,168 @@
+//! Adding agents: the form that creates an enrolment token, the command that uses it, and the active tokens.
+
+use super::providers;
+use crate::api::with_query;
+use crate::components::{link, page_header, table};
+use crate::form::Form;
+use crate::layout::{self, Page};
+use crate::security::PageResult;
+use crate::session::Session;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderMap, Method};
+use axum::response::{IntoResponse, Redirect};
+use forge_api::agent::{Enrolment, Provider};
+use forge_api::requests::{EnrolmentRequest, ProviderRequest};
+use forge_api::{Code, Problem, page};
+use forge_event::Scope;
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+
+/// Number of active tokens that are listed.
+const TOKENS_MAX: &str = "100";
+const COLUMNS: [(&str, &str); 5] =
+    [("Token", ""), ("Provider", ""), ("Agents", "num"), ("Expires", "num hide-sm"), ("Actions", "num")];
+
+fn may_invite(session: &Session) -> bool {
+    session.may_change(Scope::AgentsAdmin) || session.is_provider() && session.past.is_none()
+}
+
+pub fn add_button(session: &Session) -> Markup {
+    html! { @if may_invite(session) { a class="btn primary" href="/agents/new" { "Add agents" } } }
+}
+
+pub async fn show(session: Session) -> PageResult {
+    let providers = providers::by_id(&session).await?;
+    let active = with_query("/v1/agents/enrolments", [("state", "active"), ("limit", TOKENS_MAX)]);
+    let tokens: page::Page<Enrolment> = session.api.get(active).await?;
+    let main = html! {
+        (page_header("Add agents", Some(link("/agents", "Back to agents")), html! {}))
+        p class="intro" {
+            "An agent joins the cluster with an enrolment token. Create one here to get the command for the new machine."
+        }
+        @if may_invite(&session) { (form(&session, &providers)) }
+        @if !tokens.data.is_empty() {
+            section #tokens {
+                h2 { "Active tokens" }
+                p class="muted" {
+                    "Revoking a token does not affect the agents that have enrolled with it."
+                    @if tokens.next_page_token.is_some() { " " code { "forge agents tokens" } " lists more." }
+                }
+                (table(&COLUMNS, tokens.data.iter().map(|token| row(&session, token, &providers))))
+            }
+        }
+    };
+    let command = "forge agents invite";
+    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command, is_live: false, main }))
+}
+
+fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
+    let is_operator = !session.is_provider();
+    html! {
+        form #invite method="post" action="/agents/new" {
+            div class="fields" {
+                label {
+                    span { "Provider" }
+                    select name="provider" {
+                        @for one in providers.values() { option value=(one.id) { (one.name) " (" (one.id) ")" } }
+                        @if is_operator { option value="" { "New provider" } }
+                    }
+                    small { "Owns the machines and earns credits for their work." }
+                }
+                @if is_operator {
+                    label #new-provider {
+                        span { "Name of the new provider" }
+                        input name="name" value="my-machines" autocomplete="off" spellcheck="false";
+                    }
+                }
+                label {
+                    span { "Machines" }
+                    select name="reusable" { option value="" { "One" } option value="true" { "Any number" } }
+                    small { "A token for one machine expires after 15 minutes. One for any number lasts until it is revoked." }
+                }
+                @if is_operator {
+                    label {
+                        span { "Trust" }
+                        select name="anchor" { option value="" { "Spot-checked" } option value="true" { "Anchor" } }
+                        small { "An anchor’s results are always trusted, so use it only for machines that you operate." }
+                    }
+                }
+            }
+            div class="actions" { button class="primary" { "Create token" } }
+        }
+    }
+}
+
+fn agents_url(token: &Enrolment) -> String {
+    with_query("/agents", [("enrolment", &*token.id)])
+}
+
+fn row(session: &Session, token: &Enrolment, providers: &BTreeMap<String, Provider>) -> Markup {
+    html! {
+        tr id={ "token-" (token.id) } {
+            th scope="row" {
+                span class="id" { (token.id) }
+                @if let Some(name) = &token.name { " " (name) }
+                @if token.anchor { small { "anchor" } }
+            }
+            td class="wrap" { (providers.get(&token.provider).map_or(&token.provider, |provider| &provider.name)) }
+            td class="num" { (link(&agents_url(token), token.usage())) }
+            td class="num hide-sm" { @if let Some(at) = &token.expires_at { (session.clock.minutes(at)) } @else { "Never" } }
+            td class="num" {
+                @if may_invite(session) {
+                    form method="post" action={ "/enrolments/" (token.id) "/revoke" } { button class="link" { "Revoke" } }
+                }
+            }
+        }
+    }
+}
+
+/// Creates a token, and its provider if that is new, and shows how to use it.
+pub async fn create(session: Session, form: Form) -> PageResult {
+    let provider = match (form.non_empty("provider"), form.non_empty("name")) {
+        (Some(id), _) => id,
+        (None, Some(name)) => session.api.post::<Provider>("/v1/providers", &ProviderRequest { name }, None).await?.id,
+        (None, None) => return Err(Problem::new(Code::InvalidRequest, "choose a provider, or name a new one").into()),
+    };
+    let flag = |name: &str| Some(form.get(name) == "true");
+    let request = EnrolmentRequest {
+        provider,
+        reusable: flag("reusable"),
+        anchor: flag("anchor"),
+        ..EnrolmentRequest::default()
+    };
+    let token: Enrolment = session.api.post("/v1/agents/enrolments", &request, None).await?;
+    // A request that was repeated after a leader change returns no secret.
+    let lost = || Problem::new(Code::Internal, format!("the secret of token {} was lost; create another", token.id));
+    let secret = token.token.as_deref().ok_or_else(lost)?;
+    let project = session.project.as_ref().map_or("PROJECT", |project| &project.id);
+    let main = html! {
+        (page_header("Add agents", Some(link("/agents/new", "Back to tokens")), html! {}))
+        section #start {
+            h2 { "Start the agent" }
+            p {
+                @if token.max_uses == Some(1) { "Run this on the new machine. " } @else { "Run this on each new machine. " }
+                "The token will not be shown again"
+                @if let Some(at) = &token.expires_at { ", and expires at " (session.clock.minutes(at)) } "."
+            }
+            pre class="copy" tabindex="0" { "FORGE_AGENT_TOKEN=" (secret) " forge agent run --data agent" }
+        }
+        section #consent {
+            h2 { "Commands and Python" }
+            p {
+                "By default, an agent runs only the built-in kinds. To let it run the code of "
+                @if let Some(project) = &session.project { "project “" (project.name) "”" } @else { "a project" } ", add "
+                code class="nowrap" { "--allow-commands " (project) } " above, and have the project trust the provider:"
+            }
+            pre class="copy" tabindex="0" { "forge project allow " (project) " " (token.provider) }
+        }
+        div class="actions" { a class="btn primary" href=(agents_url(&token)) { "View new agents" } }
+    };
+    let command = format!("forge agents invite --provider {}", token.provider);
+    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command: &command, is_live: false, main }))
+}
+
+pub async fn revoke(session: Session, Path(id): Path<u64>) -> PageResult {
+    session.api.send(Method::DELETE, &format!("/v1/agents/enrolments/{id}"), HeaderMap::new(), Body::empty()).await?;
+    Ok(Redirect::to("/agents/new").into_response())
+}
