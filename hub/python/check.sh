@@ -13,7 +13,9 @@ python=$("$here/../../tests/python" "$here/requirements-test.txt" "$scratch/pyth
 export FORGE PYTHONDONTWRITEBYTECODE=1 RUFF_NO_CACHE=true
 cd "$here"
 
-"$python" -m ruff format --check .
-"$python" -m ruff check .
+worker=../agent/src/executors/python/worker.py
+"$python" -m ruff format --config pyproject.toml --check . "$worker"
+"$python" -m ruff check --config pyproject.toml . "$worker"
 "$python" -m mypy --cache-dir "$scratch/mypy"
+"$python" -m mypy --cache-dir "$scratch/mypy" "$worker"
 "$python" -m pytest -p no:cacheprovider --timeout 300 "$@"

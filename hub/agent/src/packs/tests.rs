@@ -71,6 +71,25 @@ fn large_file_is_a_blob_of_its_own() {
 }
 
 #[test]
+fn value_follows_the_logs_or_is_a_blob_of_its_own() {
+    let task = |rig: &Rig, value: &[u8]| {
+        let attempt = Attempt::new(LeaseId { job: JOB, shard: 0, attempt: 1 }, Some(rig.shard()));
+        attempt.capture(LOG_BYTES_MAX).of(Stream::Stdout).append(b"log").expect("append");
+        attempt.attach_value(Contents::Bytes(value.to_vec()));
+        let result = TaskResult::default().encode();
+        Finished::of(&attempt, &result, Instant::now()).expect("it is a task").expect("it has a value")
+    };
+    for (bytes, blobs) in [(300, 1), (300 << 10, 1), (1 << 20, 2)] {
+        let (rig, value) = (Rig::empty(), vec![7; bytes]);
+        let result = match task(&rig, &value) {
+            task if task.is_small() => upload(vec![task.into_member().expect("read it")]).remove(0).1.expect("stored"),
+            task => task.upload_alone().expect("stored"),
+        };
+        assert!(contents(&rig, &result) == [b"log".to_vec(), value] && rig.uploads().len() == blobs, "{bytes} bytes");
+    }
+}
+
+#[test]
 fn identical_large_files_do_not_share_a_blob() {
     let (rig, large) = (Rig::empty(), vec![7; 1 << 20]);
     // The halves make a pack that is identical too.

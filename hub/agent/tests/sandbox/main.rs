@@ -1,4 +1,4 @@
-//! Tests the sandbox with shell scripts, and the commands and the NetCDF-4 reader that run in it.
+//! Tests the sandbox with shell scripts, and the commands, Python calls and NetCDF-4 reader that run in it.
 
 #[cfg(target_os = "linux")]
 mod commands;
@@ -7,6 +7,8 @@ mod escapes;
 #[cfg(target_os = "linux")]
 mod job;
 mod netcdf4;
+#[cfg(target_os = "linux")]
+mod python;
 #[cfg(target_os = "linux")]
 mod runner;
 

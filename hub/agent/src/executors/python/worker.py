@@ -114,7 +114,7 @@ class Job:
             unused = [known for known in self.objects if known not in self.in_use]
             while sum(self.objects[known][1] for known in unused) > self.cache_bytes:
                 del self.objects[unused.pop(0)]
-        self.objects[digest] = self.objects.pop(digest, None) or self.download(digest)
+        self.objects[digest] = self.objects.pop(digest) if digest in self.objects else self.download(digest)
         return self.objects[digest][0]
 
     def call(self, item: Any, has_fields: bool) -> tuple[int, str | None, list[Any]]:

@@ -1,0 +1,195 @@
+//! Runs Python calls through the executor, without a hub. Each item is a statement, and the function is `exec`.
+
+use super::job::confining;
+use super::runner::{SANDBOXES, failure};
+use forge_adapters::command::{Outcome, TaskResult, TaskValue};
+use forge_adapters::python::record::{self, Status};
+use forge_adapters::python::{Payload, Python};
+use forge_agent::attempt::{Attempt, Contents, Placement, Stream};
+use forge_agent::executors::command::Commands;
+use forge_agent::executors::python::Calls;
+use forge_agent::host::{Host, Stop};
+use forge_agent::runner::Sandbox;
+use forge_agent::{AgentConfig, Executor};
+use forge_conformance::MemoryBlobs;
+use forge_event::{Digest, EventIndex, ProjectId, Resources};
+use forge_projections::adapter::{Adapter, Blobs};
+use serde_json::json;
+use std::any::Any;
+use std::sync::LazyLock;
+use tempfile::TempDir;
+
+/// The system's interpreter, which `nobody` can reach at every isolation level.
+const PYTHON: &str = "/usr/bin/python3";
+const RESERVED: Resources = Resources::one_core(128 << 20);
+/// Prints how often this has run in the same process.
+const COUNT: &str = "import sys; sys.count = getattr(sys, 'count', 0) + 1; print(sys.count, end='')";
+
+static VERSION: LazyLock<Option<String>> = LazyLock::new(|| {
+    let script = "import sys; assert sys.version_info >= (3, 10); print('%d.%d' % sys.version_info[:2], end='')";
+    let output = std::process::Command::new(PYTHON).args(["-c", script]).output().ok();
+    output.filter(|output| output.status.success()).and_then(|output| String::from_utf8(output.stdout).ok())
+});
+
+struct Agent {
+    calls: Calls,
+    version: &'static str,
+    placement: Placement,
+    _data: TempDir,
+}
+
+#[derive(Debug)]
+struct Finished {
+    outcome: Outcome,
+    stdout: String,
+    /// `returned`, `raised` or the cause, for each call.
+    records: Vec<String>,
+}
+
+impl Agent {
+    fn new(sandbox: &Sandbox) -> Option<Agent> {
+        let Some(version) = VERSION.as_deref() else {
+            eprintln!("SKIPPED: {PYTHON} is not Python 3.10 or later");
+            return None;
+        };
+        let data = tempfile::tempdir().expect("create a directory");
+        let pythons = forge_agent::interpreters::Python::probe_all(&[PYTHON.into()]).expect("the interpreter works");
+        let config = AgentConfig { slots: 4, pythons, ..AgentConfig::new(data.path()) };
+        let calls = Calls::new(&config, &Commands::new(&config, sandbox.clone()));
+        let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
+        Some(Agent { calls, version, placement, _data: data })
+    }
+
+    fn count(&self) -> String {
+        self.run(&[COUNT], &[]).expect("the task runs").stdout
+    }
+
+    /// Runs a job of one task, which is cancelled if it prints `cancel`.
+    fn run(&self, statements: &[&str], env: &[(&str, &str)]) -> Result<Finished, Stop> {
+        let pickles = Vec::from_iter(statements.iter().map(|statement| format!("V{statement}\n.")));
+        let offsets = (0..=pickles.len()).map(|count| pickles[..count].concat().len());
+        let index = [pickles.len()].into_iter().chain(offsets).flat_map(|number| (number as u64).to_le_bytes());
+        let blobs = MemoryBlobs::default();
+        let spec = json!({
+            "python": self.version,
+            "function": blobs.keep(b"cbuiltins\nexec\n.").to_string(),
+            "items": blobs.keep(&Vec::from_iter(index.chain(pickles.concat().into_bytes()))).to_string(),
+            "batch_size": statements.len(),
+            "env": std::collections::BTreeMap::from_iter(env.iter().copied()),
+        });
+        let spec = Python.check_spec(&spec, None).expect("the spec is valid").spec;
+        let payload =
+            Payload { task: 0, items: statements.len() as u32, spec: Digest::of(&spec), inline_spec: Some(spec) };
+        let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
+        let mut host = CallHost { blobs, attempt };
+        let result = TaskResult::decode(&self.calls.run(&payload.encode(), &mut host)?).expect("a result");
+        let value = match (result.value, host.attempt.take_value()) {
+            (Some(TaskValue::Inline(bytes)), None) | (None, Some(Contents::Bytes(bytes))) => bytes,
+            other => panic!("expected one small value, got {other:?}"),
+        };
+        let describe = |(status, contents): (Status, &[u8])| match status {
+            Status::Returned => "returned".into(),
+            Status::Raised => "raised".into(),
+            Status::Failed => {
+                let failure: serde_json::Value = serde_json::from_slice(contents).expect("a failure is JSON");
+                failure["cause"].as_str().expect("a cause").to_owned()
+            }
+        };
+        let records = record::decode(&value).expect("whole records").into_iter().map(describe).collect();
+        Ok(Finished { outcome: result.outcome, stdout: host.stdout(), records })
+    }
+}
+
+struct CallHost {
+    blobs: MemoryBlobs,
+    attempt: Attempt,
+}
+
+impl CallHost {
+    fn stdout(&self) -> String {
+        let parts = self.attempt.logs().into_iter().flat_map(|logs| logs.of(Stream::Stdout).parts());
+        String::from_utf8_lossy(&Vec::from_iter(parts.flat_map(|part| part.expect("read the log")))).into_owned()
+    }
+}
+
+impl Host for CallHost {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
+        if self.stdout().contains("cancel") { Err(Stop::Cancelled) } else { Ok(()) }
+    }
+
+    fn blobs(&self) -> &dyn Blobs {
+        &self.blobs
+    }
+
+    fn resources(&self) -> Resources {
+        RESERVED
+    }
+
+    fn extension(&self) -> Option<&dyn Any> {
+        Some(&self.attempt)
+    }
+}
+
+#[test]
+fn crash_fails_one_call_at_every_level() {
+    for agent in SANDBOXES.iter().filter_map(Agent::new) {
+        let task = agent.run(&[COUNT, "1 / 0", COUNT, "import os; os.abort()", COUNT], &[]).expect("the task runs");
+        assert_eq!(task.records, ["returned", "raised", "returned", "signal", "returned"]);
+        assert_eq!(task.outcome, Outcome::Raised("ZeroDivisionError: division by zero".into()));
+        assert_eq!(task.stdout, "121");
+    }
+}
+
+#[test]
+fn worker_serves_only_its_own_project() {
+    let Some(mut agent) = confining().next().and_then(Agent::new) else { return };
+    let own = agent.placement;
+    let (project, incarnation) = (ProjectId(9), EventIndex(9));
+    let counts = [own, own, Placement { project, ..own }, Placement { incarnation, ..own }, own].map(|placement| {
+        agent.placement = placement;
+        agent.count()
+    });
+    assert_eq!(counts, ["1", "2", "1", "1", "3"]);
+}
+
+#[test]
+fn idle_worker_gives_way_to_other_work() {
+    let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
+    assert_eq!(agent.count(), "1");
+    agent.calls.make_room(Resources { cores: 0, ..RESERVED });
+    assert_eq!(agent.count(), "2", "it fits");
+    agent.calls.make_room(Resources::one_core(RESERVED.memory_bytes - 1));
+    assert_eq!(agent.count(), "1", "another executor needed its memory");
+    agent.placement.room = Resources::NONE;
+    assert_eq!(agent.run(&[COUNT], &[("OTHER", "1")]).expect("the task runs").stdout, "1");
+    assert_eq!(agent.count(), "1", "another worker needed its memory");
+}
+
+#[test]
+fn cancelled_call_ends_its_worker() {
+    let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
+    let cancelled = agent.run(&[COUNT, "import signal; print('cancel'); signal.pause()"], &[]);
+    assert_eq!((cancelled.err(), agent.count()), (Some(Stop::Cancelled), "1".into()));
+}
+
+#[test]
+fn forged_reply_fails_only_its_call() {
+    let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
+    let forge = |tag: u8, bytes: u64, then: &str| {
+        format!("import os, signal, struct; os.write(3, struct.pack('<BQ', {tag}, {bytes}) + b'x'); {then}")
+    };
+    let wait = "signal.pause()";
+    // An unknown tag, a huge note, a malformed read, a huge value and half a value.
+    let calls = [(2, 1, wait), (3, 1 << 40, wait), (4, 1, wait), (0, u64::MAX, wait), (0, 2, "os._exit(0)")];
+    let calls = calls.map(|(tag, bytes, then)| forge(tag, bytes, then));
+    let task = agent.run(&Vec::from_iter(calls.iter().map(String::as_str).chain([COUNT])), &[]).expect("the task runs");
+    assert_eq!(task.records, ["exit", "exit", "exit", "out_of_disk", "exit", "returned"]);
+    assert_eq!(task.outcome, Outcome::NoReturn);
+}
+
+#[test]
+fn interpreter_that_does_not_start_is_quoted() {
+    let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
+    let (code, detail) = failure(agent.run(&[COUNT], &[("PYTHONHOME", "/nowhere")]));
+    assert!(code == "python-not-started" && detail.contains("encodings"), "{code}: {detail}");
+}

@@ -1,0 +1,115 @@
+"""What a warm worker does with batches, crashes, limits and unusual values."""
+
+from __future__ import annotations
+
+import ctypes
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import forge_hub
+
+
+def rows(hub: forge_hub.Client, job: forge_hub.Job[Any]) -> list[dict[str, Any]]:
+    return list(hub._transport.items(f"/v1/jobs/{job.id}/tasks", {}))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the memory limit")
+def test_each_way_to_end_a_worker_fails_one_call_of_its_batch(hub: forge_hub.Client) -> None:
+    def misbehave(how: str) -> str:
+        if how == "exit":
+            os._exit(0)
+        elif how == "signal":
+            ctypes.string_at(0)
+        elif how == "out_of_memory":
+            held = b"x" * (150 << 20)  # noqa: F841
+        elif how == "out_of_disk":
+            for name in "abc":
+                Path(name).write_bytes(bytes(1 << 20))
+        if how != "fine":
+            signal.pause()
+        return how
+
+    items = ["fine", "exit", "fine", "signal", "out_of_memory", "fine", "out_of_disk", "fine"]
+    job = hub.map_async(misbehave, items, batch_size=len(items), memory="100M", disk="2M", logs=False)
+    assert [getattr(value, "code", value) for value in job.result(return_exceptions=True)] == items
+    [row] = rows(hub, job)
+    assert row["cause"] == "out_of_memory" and row["peak_memory_bytes"] > 90e6
+
+
+def test_time_limit_applies_to_each_call(hub: forge_hub.Client) -> None:
+    values = hub.map(time.sleep, [0, 1000, 0], batch_size=3, time_limit="1s", return_exceptions=True)
+    assert [getattr(value, "code", value) for value in values] == [None, "timeout", None]
+
+
+def test_seeds_do_not_depend_on_the_batch_size(hub: forge_hub.Client) -> None:
+    single, batched = (hub.map(os.getenv, ["FORGE_SEED"] * 7, batch_size=size, seed=5) for size in (1, 3))
+    assert single == batched and len(set(single)) == 7
+    assert hub.map(os.getenv, ["FORGE_TASK"] * 4, batch_size=3) == ["0", "0", "0", "1"]
+
+
+def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
+    rng = np.random.default_rng(1)
+    items = [np.asfortranarray(rng.random((rows, 100))) for rows in (0, 1, 400, 3000, 2, 1500)]
+    for batch_size in (1, 4):
+        for item, value in zip(items, hub.map(np.negative, items, batch_size=batch_size), strict=True):
+            np.testing.assert_array_equal(value, -item)
+
+
+def test_value_beyond_the_scratch_space_fails_only_its_call(hub: forge_hub.Client) -> None:
+    first, large, last = hub.map(bytes, [1, 5 << 20, 2], batch_size=3, disk="2M", return_exceptions=True)
+    assert (first, last) == (bytes(1), bytes(2)) and "a task's values are limited to 2 MiB" in str(large)
+
+
+def test_unpicklable_value_is_an_exception(hub: forge_hub.Client) -> None:
+    with pytest.raises(Exception, match="cannot pickle the return value: .*lock"):
+        hub.submit(lambda: threading.Lock()).result()
+
+
+def test_only_small_flat_dictionaries_become_fields(hub: forge_hub.Client) -> None:
+    flat = {"loss": np.float32(0.5), "n": np.int64(3), "bad": float("nan"), "name": "é"}
+    job = hub.map_async(lambda value: value, [flat, {"a": [1]}, {1: 2}, {"a": "x" * 5000}, 7])
+    job.result()
+    assert [row["fields"] for row in rows(hub, job)] == [{"loss": 0.5, "n": 3, "bad": None, "name": "é"}, *[{}] * 4]
+
+
+def test_output_of_c_code_belongs_to_its_task(hub: forge_hub.Client) -> None:
+    job = hub.map_async(lambda count: ctypes.CDLL(None).printf(b"x" * count), range(20), logs=False)
+    job.result()
+    assert [row["stdout_bytes"] for row in rows(hub, job)] == list(range(20))
+
+
+def test_forked_child_does_not_reply(hub: forge_hub.Client) -> None:
+    def fork(number: int) -> int:
+        return number if os.fork() and os.wait() else -1
+
+    assert hub.map(fork, range(3), batch_size=3) == [0, 1, 2]
+
+
+def test_function_of_a_notebook_can_use_a_process_pool(hub: forge_hub.Client) -> None:
+    notebook: dict[str, Any] = {"__name__": "__main__", "multiprocessing": multiprocessing}
+    cell = """
+def square(x):
+    return x * x
+
+def total(count):
+    try:
+        multiprocessing.Lock()
+    except OSError:
+        return None
+    with multiprocessing.get_context("fork").Pool(2) as pool:
+        return sum(pool.map(square, range(count)))
+"""
+    exec(cell, notebook)
+    total = hub.submit(notebook["total"], 4).result()
+    if total is None:
+        pytest.skip("the sandbox has no /dev/shm")
+    assert total == 14
