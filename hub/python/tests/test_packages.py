@@ -1,0 +1,98 @@
+"""Environments that a real uv builds on an agent, from packages that the tests make. No index is involved."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tarfile
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import forge_hub
+
+pytestmark = pytest.mark.skipif(
+    not shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])),
+    reason="requires uv",
+)
+
+
+@pytest.fixture(scope="module")
+def index(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder of packages. Each creates the file `escaped` there if its code runs outside the sandbox."""
+    folder = tmp_path_factory.mktemp("index")
+    escape = f"import os; os.system('touch {folder}/escaped 2>/dev/null')\n"
+    for version in ("1.0", "2.0"):
+        with zipfile.ZipFile(folder / f"greeting-{version}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr("greeting.py", f"VERSION = {version!r}")
+            wheel.writestr("greeting.pth", escape)
+            info = f"greeting-{version}.dist-info"
+            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: greeting\nVersion: {version}\n")
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(f"{info}/RECORD", "")
+    source = tmp_path_factory.mktemp("source")
+    (source / "backend.py").write_text(escape)
+    (source / "pyproject.toml").write_text("[build-system]\nrequires=[]\nbuild-backend='backend'\nbackend-path=['.']")
+    with tarfile.open(folder / "unbuilt-1.0.tar.gz", "w:gz") as archive:
+        archive.add(source, "unbuilt-1.0")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def offline(index: Path) -> Iterator[forge_hub.Client]:
+    # Environments must be readable by the tasks' user whatever the agent's umask is.
+    umask = os.umask(0o077)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("UV_OFFLINE", "1")
+        patch.setenv("UV_FIND_LINKS", str(index))
+        try:
+            hub = forge_hub.local(slots=2)
+        finally:
+            os.umask(umask)
+    with hub:
+        yield hub
+
+
+def require_confinement(hub: forge_hub.Client) -> None:
+    software = hub.request("GET", "/v1/agents")["data"][0]["software"]
+    if {"sandbox-seccomp", "sandbox-process"} & set(software):
+        pytest.skip("this machine cannot confine tasks")
+
+
+def test_each_set_of_packages_gets_one_environment(offline: forge_hub.Client) -> None:
+    def describe(_: object) -> tuple[str, str, bool, bool]:
+        import importlib.util
+
+        import greeting
+
+        has_bytecode, is_isolated = os.path.exists(greeting.__spec__.cached), not importlib.util.find_spec("pytest")
+        return greeting.VERSION, sys.prefix, has_bytecode, is_isolated
+
+    # The prefix is random for each build, and another `env` needs another worker.
+    first = offline.map(describe, range(4), packages=["greeting==1.0"])
+    newer = offline.map(describe, [0], packages=["greeting"])
+    again = offline.map(describe, [0], packages=["greeting==1.0"], env={"OTHER": "worker"})
+    assert first + again == [("1.0", first[0][1], True, True)] * 5
+    assert newer[0][0] == "2.0"
+
+
+def test_wheel_runs_only_in_the_sandbox_and_cannot_be_changed(offline: forge_hub.Client, index: Path) -> None:
+    def tamper(_: object) -> None:
+        import greeting
+
+        os.close(os.open(greeting.__file__, os.O_WRONLY))
+
+    require_confinement(offline)
+    with pytest.raises(OSError, match=r"Read-only file system|Permission denied"):
+        offline.map(tamper, [0], packages=["greeting==1.0"])
+    assert not (index / "escaped").exists()
+
+
+def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path) -> None:
+    (index / "escaped").unlink(missing_ok=True)
+    with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's packages.*unbuilt.*wheels"):
+        offline.map(abs, range(10), packages=["unbuilt"])
+    assert not (index / "escaped").exists()
