@@ -118,7 +118,7 @@ codes! {
         "job j1842 is running";
     NoResult "no-result" 409 no "Job has no result"
         "The job failed or was cancelled. Its `error` field has the reason."
-        "job j1842 was cancelled at index 1907";
+        "job j1842 was cancelled: wrong seed";
     QuotaExceeded "quota-exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project quota`, or add credits."
         "the job needs 21.000000 credits; project p3 has 9.750000 available";

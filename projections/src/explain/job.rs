@@ -1,7 +1,7 @@
 //! Explains the state of a job.
 
 use super::Explainer;
-use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Suggestion, Why};
+use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Suggestion, Why, unit_of};
 use crate::jobs::{Job, JobState};
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
@@ -93,6 +93,7 @@ impl Explainer<'_> {
 
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
         let mut why = Why::new(Reason::JobFinished, ended, outcome(job));
+        why.suggestions = self.remedies(id, job);
         if self.verification.recalled_at(job).is_some() {
             why.headline +=
                 ", but is recalled: it contains unchecked results from an agent that was later proven wrong";
@@ -110,12 +111,13 @@ impl Explainer<'_> {
     /// Returns `None` unless the job is paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
         let since = job.paused.filter(|_| job.reported_state() == JobState::Paused)?;
+        let unit = unit_of(job);
         let running = match job.running_count() {
             0 => String::new(),
-            1 => ", and 1 running shard is finishing".into(),
-            n => format!(", and {n} running shards are finishing"),
+            1 => format!(", and 1 running {unit} is finishing"),
+            n => format!(", and {n} running {unit}s are finishing"),
         };
-        let mut why = Why::new(Reason::Paused, since, format!("The job is paused: no new shards will start{running}"));
+        let mut why = Why::new(Reason::Paused, since, format!("The job is paused: no new {unit}s will start{running}"));
         let (change, command) = ("resume the job".into(), Some(format!("forge job resume {id}")));
         why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
         Some(why)
@@ -187,11 +189,11 @@ impl Explainer<'_> {
     /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         let work = self.scheduler.work(id).expect("an admitted, open job has work");
-        let leased = job.running_count();
+        let (leased, unit) = (job.running_count(), unit_of(job));
         if let Some(shard) = work.next_shard() {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
             if leased > 0 {
-                let count = if leased == 1 { "1 shard is".into() } else { format!("{leased} shards are") };
+                let count = if leased == 1 { format!("1 {unit} is") } else { format!("{leased} {unit}s are") };
                 why.headline = format!("{count} running; {id}.{shard} is next. {}", why.headline);
             }
             return why;
@@ -200,7 +202,7 @@ impl Explainer<'_> {
             let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);
             let count = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
-            return Why::new(Reason::Leased, since, format!("No shards are queued; {count} running"));
+            return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running"));
         }
         let left = job.shard_count - job.folded_count;
         Why::new(

@@ -6,6 +6,7 @@
 mod agent;
 mod funnel;
 mod job;
+mod remedies;
 mod shard;
 mod suggestions;
 mod waiting;
@@ -13,6 +14,7 @@ mod waiting;
 pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
 use crate::demand::size;
+use crate::jobs::Job;
 use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -176,6 +178,11 @@ pub struct Explanation {
     pub suggestions: Vec<Suggestion>,
     /// `None` for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
+}
+
+/// Returns what users call the job's units of work.
+fn unit_of(job: &Job) -> &'static str {
+    if job.tasks.is_some() { "task" } else { "shard" }
 }
 
 /// Formats the time remaining until `then`.

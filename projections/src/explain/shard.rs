@@ -1,6 +1,6 @@
 //! Explains the state of a shard.
 
-use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, describe, time_left};
+use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, describe, time_left, unit_of};
 use crate::agents::Agent;
 
 use super::Explainer;
@@ -69,8 +69,9 @@ impl Explainer<'_> {
         let headline = match self.agents[agent].session {
             None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
             Some(_) => format!(
-                "Attempt {} is leased to {who}{reservation}. The lease is renewed while the shard runs, for up to {} more",
+                "Attempt {} is leased to {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
                 grant.attempt,
+                unit_of(&self.jobs[grant.job]),
                 time_left(self.at, self.cluster.time_of(grant.limit))
             ),
         };
@@ -103,8 +104,9 @@ impl Explainer<'_> {
         match self.aggregation.chains().awaiting_signature(id.job).find(|result| result.lease.shard == id.shard) {
             Some(result) => {
                 let left = time_left(self.at, self.cluster.time_of(result.deadline));
+                let unit = unit_of(&self.jobs[id.job]);
                 let headline =
-                    format!("The result is accepted; its agent must sign it within {left}, or the shard is requeued");
+                    format!("The result is accepted; its agent must sign it within {left}, or the {unit} is requeued");
                 ("accepted", Why::new(Reason::AwaitingSignature, result.received, headline))
             }
             None if self.jobs[id.job].tasks.is_some() => {
@@ -145,7 +147,7 @@ impl Explainer<'_> {
             Some(retry) if self.avoids(retry) => &retry.avoid,
             _ => &[],
         };
-        let demand = work.demand(job, id.shard);
+        let (demand, unit) = (work.demand(job, id.shard), unit_of(job));
         let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
@@ -170,7 +172,7 @@ impl Explainer<'_> {
                 let left = time_left(self.at, until);
                 (
                     Reason::AvoidingAgents,
-                    format!("Waiting up to {left} for an agent that has not already failed this shard"),
+                    format!("Waiting up to {left} for an agent that has not already failed this {unit}"),
                 )
             }
             Some(Reason::AllAgentsDraining) => {
@@ -178,7 +180,7 @@ impl Explainer<'_> {
             }
             // A retried shard already counts towards the project's limit.
             Some(_) | None if retry.is_none() && self.scheduler.fair_share().is_throttled(job.project()) => {
-                self.why_limited(job.project())
+                self.why_limited(job.project(), unit)
             }
             Some(_) | None if retry.is_none() && work.is_backlogged => {
                 (Reason::NoFreeSlot, format!("The job's {} requeued tasks go first", work.retry_count()))
@@ -188,13 +190,14 @@ impl Explainer<'_> {
                 let or_unsuitable = if retry.is_some() { ", or may not retry this one" } else { "" };
                 (
                     Reason::NoFreeSlot,
-                    format!("The agents with room are being kept free for other shards{or_unsuitable}"),
+                    format!("The agents with room are being kept free for other {unit}s{or_unsuitable}"),
                 )
             }
             None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
         };
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
-        let mut why = Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand) } else { headline });
+        let mut why =
+            Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
         why.suggestions.extend(obstacle.map(|Obstacle { change, command, .. }| Suggestion {
             change,
@@ -205,24 +208,24 @@ impl Explainer<'_> {
             why.suggestions.extend(higher_priority(id.job, work));
         }
         if code == Reason::ProjectLimit {
-            why.suggestions.extend(self.more_shards(job.project()));
+            why.suggestions.extend(self.more_shards(job.project(), unit));
         }
         why.funnel = funnel.steps;
         why.agents = funnel.agents;
         why
     }
 
-    fn why_limited(&self, project: ProjectId) -> (Reason, String) {
+    fn why_limited(&self, project: ProjectId, unit: &str) -> (Reason, String) {
         let started = self.jobs.load(project).started_count;
-        let headline = format!("Project {project} has reached its quota of {started} running shards");
+        let headline = format!("Project {project} has reached its quota of {started} running {unit}s");
         (Reason::ProjectLimit, headline)
     }
 
     /// Suggests doubling the project's quota of running shards.
-    fn more_shards(&self, project: ProjectId) -> Option<Suggestion> {
+    fn more_shards(&self, project: ProjectId, unit: &str) -> Option<Suggestion> {
         let more = self.tenants.project(project)?.quota.shards?.max(1).saturating_mul(2);
         Some(Suggestion {
-            change: format!("raise the project's quota to {more} running shards"),
+            change: format!("raise the project's quota to {more} running {unit}s"),
             command: Some(format!("forge project quota {project} --shards {more}")),
             ..Suggestion::default()
         })
@@ -251,10 +254,10 @@ impl Explainer<'_> {
     }
 
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, is_retry: bool, matching: u64) -> (Reason, String) {
-        let busy = format!("{} busy", all_matching(matching));
+        let (busy, unit) = (format!("{} busy", all_matching(matching)), unit_of(job));
         let code = self.served_before(id.job, job, work, is_retry);
         let headline = match code {
-            _ if is_retry => format!("{busy}; requeued shards are scheduled first"),
+            _ if is_retry => format!("{busy}; requeued {unit}s are scheduled first"),
             Reason::BehindOtherProjects => format!("{busy}, and another project is ahead in the queue"),
             Reason::BehindOtherJobs => {
                 let others = self.other_jobs(id.job, job, work).count();
@@ -263,8 +266,8 @@ impl Explainer<'_> {
             }
             _ => match work.unassigned.first().map_or(0, |f| id.shard.saturating_sub(f.next)) {
                 0 => busy,
-                1 => format!("{busy}, and 1 shard of the job is ahead in the queue"),
-                before => format!("{busy}, and {before} shards of the job are ahead in the queue"),
+                1 => format!("{busy}, and 1 {unit} of the job is ahead in the queue"),
+                before => format!("{busy}, and {before} {unit}s of the job are ahead in the queue"),
             },
         };
         (code, headline)
@@ -283,13 +286,13 @@ pub(super) fn may_be_held_back(demand: &Demand) -> bool {
 }
 
 /// Returns a sentence to append if a shard needs more than a free slot.
-fn needs(demand: &Demand) -> String {
+fn needs(demand: &Demand, unit: &str) -> String {
     match demand.resources() {
         _ if demand.sharing == Sharing::Exclusive => {
-            ". The shard needs an agent to itself, because it was running when one crashed".into()
+            format!(". The {unit} needs an agent to itself, because it was running when one crashed")
         }
         resources if resources == Resources::one_core(0) => String::new(),
-        resources => format!(". Each shard needs {}", describe(resources)),
+        resources => format!(". Each {unit} needs {}", describe(resources)),
     }
 }
 

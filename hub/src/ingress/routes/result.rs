@@ -36,12 +36,13 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns the log index of the read, and the result.
 fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
-    let ended = job.ended.map_or_else(String::new, |i| format!(" at index {i}"));
+    let cause = job.error.as_ref().filter(|error| !error.detail.is_empty());
+    let cause = cause.map_or_else(String::new, |error| format!(": {}", error.detail));
     let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
     match job.state {
         JobState::Succeeded => {}
         JobState::Failed | JobState::Cancelled => {
-            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{ended}")));
+            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{cause}")));
         }
         state => return Err(Problem::new(Code::NotFinished, format!("job {number} is {}", state.name()))),
     }

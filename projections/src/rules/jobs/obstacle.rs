@@ -43,8 +43,9 @@ impl Obstacle {
             (Test::Lacks(refusal), Some(needed)) => refused(world, *refusal, needed.project, &closest, command),
             _ => {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
+                let unit = if demand.consent.is_some() { "task" } else { "shard" };
                 let (detail, other_versions) =
-                    (unmet(world, condition, &closest, agent), other_versions(world, condition, &closest));
+                    (unmet(world, condition, &closest, agent, unit), other_versions(world, condition, &closest));
                 let (detail, alternative) = match &other_versions {
                     Some(others) => (format!("{detail} (available: {others})"), "use an available version"),
                     None => (detail, "require less"),
@@ -115,7 +116,7 @@ fn other_versions(world: &World, condition: &Condition, closest: &[AgentId]) -> 
 }
 
 /// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them.
-fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str) -> String {
+fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str, unit: &str) -> String {
     let capacities = closest.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let most = capacities.fold(Resources::NONE, Resources::at_least);
     let need = match &condition.test {
@@ -123,7 +124,7 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str)
         Test::Lacks(_) => Resources::NONE,
     };
     let exceeds = |what: &str, need: String, most: String| {
-        format!("each shard needs {need} {what}, but no {agent} has more than {most}")
+        format!("each {unit} needs {need} {what}, but no {agent} has more than {most}")
     };
     if need.cores > most.cores.max(1) {
         exceeds("cores", need.cores.to_string(), most.cores.to_string())

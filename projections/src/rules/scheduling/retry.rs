@@ -69,8 +69,12 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 
     if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
         d.emit(ShardSkipped { job: id, shards: e.shards });
-    } else if let Some(ReportedFailure { code, .. }) = permanent {
-        let mut detail = format!("shard {id}.{first} failed {attempts} times{}", log());
+    } else if let Some(ReportedFailure { code, log }) = permanent {
+        let mut detail = format!("shard {id}.{first} failed {attempts} times");
+        // The job's error has the same code, so the quote does not repeat it.
+        if !log.trim().is_empty() {
+            detail += &format!(": {}", one_line(log));
+        }
         // The hub's own message already has the fix.
         if code != Failure::HUB_MEMORY {
             detail += &format!(". Hint: {}", adapter.advice(code));
