@@ -5,7 +5,7 @@ use crate::api::{Api, with_query};
 use crate::components::inline_code;
 use crate::form::Form;
 use crate::layout;
-use crate::security::PageResult;
+use crate::security::{PageResult, SEC_FETCH_SITE};
 use crate::session::{Cookies, Session, theme};
 use axum::extract::{Query, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, header};
@@ -13,13 +13,15 @@ use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::cluster::Version;
 use forge_api::project::Key;
 use forge_api::{Code, Problem, key};
+use forge_event::Timestamp;
 use forge_event::digest::hex;
 use maud::html;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Maximum number of unused login links. Adding another evicts the oldest.
-const LINKS_MAX: usize = 64;
+/// Maximum number of unused login links, in all and for one API key. Adding another evicts the oldest.
+const LINKS_MAX: usize = 1024;
+const LINKS_PER_KEY_MAX: usize = 8;
 /// Lifetime of the settings cookies: one year.
 const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 
@@ -27,30 +29,48 @@ const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 ///
 /// # Examples
 /// ```
-/// let path = forge_dashboard::LoginLinks::default().add([7; 16], "fk_example");
+/// let path = forge_dashboard::LoginLinks::default().add([7; 16], "fk_example", None);
 /// assert!(path.starts_with("/login?once=") && !path.contains("fk_example"));
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct LoginLinks(Arc<Mutex<Vec<(String, String)>>>);
+pub struct LoginLinks(Arc<Mutex<Vec<Link>>>);
+
+#[derive(Debug)]
+struct Link {
+    secret: String,
+    key: String,
+    /// `None` for the link that a node prints at startup. Any API key can request the other kind.
+    expires_at: Option<Timestamp>,
+}
 
 impl LoginLinks {
     /// Creates a link that logs in with `key`, and returns its path. `secret` must be random.
-    pub fn add(&self, secret: [u8; 16], key: &str) -> String {
+    pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if links.len() >= LINKS_MAX {
+        let own: Vec<usize> = (0..links.len()).filter(|at| links[*at].key == key).collect();
+        if own.len() >= LINKS_PER_KEY_MAX {
+            links.remove(own[0]);
+        } else if links.len() >= LINKS_MAX {
             links.remove(0);
         }
         let secret = hex(&secret);
         let path = format!("/login?once={secret}");
-        links.push((secret, key.into()));
+        links.push(Link { secret, key: key.into(), expires_at });
         path
     }
 
-    /// Consumes a link and returns its API key.
-    fn take(&self, secret: &str) -> Option<String> {
+    /// Consumes a link and returns its API key, or a message for the user.
+    fn take(&self, secret: &str, now: Timestamp, is_from_another_site: bool) -> Result<String, &'static str> {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = links.iter().position(|(known, _)| known == secret)?;
-        Some(links.swap_remove(at).1)
+        links.retain(|link| link.expires_at.is_none_or(|end| now < end));
+        let at = links.iter().position(|link| link.secret == secret);
+        let at =
+            at.ok_or("This login link has expired or has already been used. `forge dashboard` creates another.")?;
+        // Otherwise, a web page could log its visitors in to its author's project, and receive their uploads.
+        if is_from_another_site && links[at].expires_at.is_some() {
+            return Err("Another site cannot open a login link. If the link is yours, paste it into the address bar.");
+        }
+        Ok(links.remove(at).key)
     }
 }
 
@@ -62,14 +82,11 @@ pub async fn show(
     context: Extensions,
 ) -> PageResult {
     let next = query.get("next").map_or("", String::as_str);
-    match query.get("once").map(|secret| node.login_links.take(secret)) {
+    let is_from_another_site = headers.get(SEC_FETCH_SITE).is_some_and(|site| site != "none" && site != "same-origin");
+    match query.get("once").map(|secret| node.login_links.take(secret, (node.now)(), is_from_another_site)) {
         None => Ok(page(&headers, next, None)),
-        Some(None) => Ok(page(
-            &headers,
-            next,
-            Some("This login link has already been used. Log in with an API key; `forge context show` prints yours."),
-        )),
-        Some(Some(key)) => Ok(start_session(&node, &key, next, &context).await?),
+        Some(Err(message)) => Ok(page(&headers, next, Some(message))),
+        Some(Ok(key)) => Ok(start_session(&node, &key, next, &context).await?),
     }
 }
 
@@ -135,8 +152,8 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
                 "A new hub writes its first key to "
                 code { "admin.key" }
                 " in its data directory, and "
-                code { "forge dev" }
-                " prints a login link. Create more keys with "
+                code { "forge dashboard" }
+                " logs you in from the command line. Create more keys with "
                 code { "forge key create" }
                 "."
             }
@@ -189,10 +206,31 @@ mod tests {
     #[test]
     fn login_link_works_only_once() {
         let links = LoginLinks::default();
-        let path = links.add([7; 16], "fk_…");
+        let path = links.add([7; 16], "fk_…", None);
         let secret = path.strip_prefix("/login?once=").expect("login path");
-        assert_eq!(links.take(secret).as_deref(), Some("fk_…"));
-        assert_eq!(links.take(secret), None);
+        assert_eq!(links.take(secret, Timestamp(0), true).as_deref(), Ok("fk_…"));
+        assert!(links.take(secret, Timestamp(0), false).is_err());
+    }
+
+    #[test]
+    fn requested_link_expires_and_cannot_be_opened_by_another_site() {
+        let links = LoginLinks::default();
+        for byte in [1, 2] {
+            links.add([byte; 16], "fk_…", Some(Timestamp(10)));
+        }
+        let works = |byte: u8, now, is_foreign| links.take(&hex(&[byte; 16]), Timestamp(now), is_foreign).is_ok();
+        assert_eq!([works(1, 9, true), works(1, 9, false), works(2, 10, false)], [false, true, false]);
+    }
+
+    #[test]
+    fn key_evicts_only_its_own_links() {
+        let links = LoginLinks::default();
+        links.add([255; 16], "fk_quiet", None);
+        for number in 0..=LINKS_MAX as u128 {
+            links.add(number.to_le_bytes(), "fk_busy", None);
+        }
+        assert_eq!(links.take(&hex(&[255; 16]), Timestamp(0), false).as_deref(), Ok("fk_quiet"));
+        assert!(links.take(&hex(&[0; 16]), Timestamp(0), false).is_err());
     }
 
     #[test]

@@ -26,6 +26,7 @@ mod jobs;
 mod keys;
 mod ledger;
 mod log;
+mod login_links;
 mod payouts;
 mod plan;
 mod project_consent;
@@ -108,6 +109,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(projects::quota, projects::set_quota))
         .routes(routes!(keys::create, keys::list))
         .routes(routes!(keys::show, keys::revoke))
+        .routes(routes!(login_links::create))
         .routes(routes!(providers::create, providers::list))
         .routes(routes!(providers::show))
         .routes(routes!(payouts::request))
