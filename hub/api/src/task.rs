@@ -1,6 +1,6 @@
 //! The tasks of a `command` or `python` job.
 
-use crate::job::TaskProgress;
+use crate::job::{Job, TaskProgress};
 use crate::readable::{binary_bytes, span};
 use crate::text;
 use forge_adapters::command::{
@@ -214,6 +214,28 @@ impl TaskFailure {
                 failure(Cause::TooManyOutputs, &detail)
             }
         })
+    }
+}
+
+/// Returns what helps against a cause of failure.
+pub fn advice(job: &Job, cause: Cause) -> &'static str {
+    let is_python = job.kind == forge_adapters::python::KIND;
+    match cause {
+        Cause::Exit if is_python => "The function ended its interpreter instead of returning. Check stderr.",
+        Cause::NotStarted if is_python => "Check that the agents can start Python and install the job’s packages.",
+        Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
+        Cause::Signal => "The program crashed or was killed. Check stderr.",
+        Cause::Exception => "The traceback is on stderr. If the failure is temporary, retry, or pass `retries=N`.",
+        Cause::Timeout => "Retry with a longer time limit.",
+        Cause::OutOfMemory => "Retry with more memory.",
+        Cause::OutOfDisk => "Retry with more scratch space.",
+        Cause::MissingOutput => {
+            "Check that `--output` names what the program writes, relative to its working directory."
+        }
+        Cause::UnsafeOutput => "Write regular files, or put links and special files into an archive.",
+        Cause::TooManyOutputs => "Put the files into an archive, and declare that as the output.",
+        Cause::Lost => "Its agents crashed or disconnected. Check them, then retry.",
+        Cause::NotStarted => "Check that the program is installed on the agents, or send it along with `--input`.",
     }
 }
 

@@ -1,6 +1,8 @@
 //! Top-level commands and global options.
 
-use crate::commands::{agents, backup, blob, cluster, context, job, key, ledger, local, log, project, provider, run};
+use crate::commands::{
+    agents, backup, blob, cluster, context, dashboard, job, key, ledger, local, log, project, provider, run,
+};
 use crate::output::{Color, Format};
 use crate::time::point_in_time;
 use clap::{Args, Parser, Subcommand};
@@ -9,12 +11,13 @@ const GLOBAL: &str = "Global options";
 
 /// Run large computations across many machines, with reproducible, verifiable results
 #[derive(Parser)]
-#[command(name = "forge", version, propagate_version = true, arg_required_else_help = true)]
+#[command(name = "forge", version, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   forge dev                                             start a local hub with agents
   forge run --each i=1..9 -- echo {i}                   run your own program for each value
   forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
   forge explain last                                    explain why the latest job is waiting
+  forge dashboard                                       open the dashboard in a browser
   forge job show j5 --at 18311                          show a job as of event 18311
   forge log export all.forge && forge log verify all.forge")]
 pub struct Cli {
@@ -27,8 +30,10 @@ pub struct Cli {
 /// Options accepted by every command.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Global {
-    /// Output format
+    /// Output format: table, wide (more columns), json, ndjson, csv, or id (only IDs)
+    // Listing the values with their descriptions would double the length of the page.
     #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
+    #[arg(value_name = "FORMAT", hide_possible_values = true)]
     pub output: Format,
     /// Saved context to use
     #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
@@ -82,10 +87,17 @@ pub enum Command {
     Jobs(job::List),
     /// Follow a job's progress (alias for `job watch`)
     Watch(job::IdArgument),
-    /// Explain why a job, shard or agent is waiting
-    Explain(job::IdArgument),
-    /// Show a live view of jobs, throughput and latency
+    /// Explain why a job, task, shard or agent is waiting, or why a job failed
+    Explain {
+        /// Job ID, name prefix or `last`, with .N for one of its tasks or shards; or an agent ID
+        id: String,
+    },
+    /// Show a live view of jobs and agents
+    #[command(after_help = "Keys: ↑ and ↓ (or k and j) select a job, Enter shows it, Esc goes back, and q quits.
+Without a terminal, it prints one snapshot.")]
     Top,
+    /// Open the dashboard in a browser
+    Dashboard(dashboard::Options),
     /// Submit, inspect and manage jobs
     #[command(subcommand)]
     Job(job::Verb),

@@ -441,10 +441,14 @@ impl Client {
         headers
     }
 
+    /// Returns the base URL of the last node that responded.
+    pub fn current_node(&self) -> &str {
+        &self.nodes[self.current.load(Ordering::Relaxed) % self.nodes.len()]
+    }
+
     /// Builds a request to the current node, with no timeout on the body.
     pub fn request_to_current_node(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
-        let url = &self.nodes[self.current.load(Ordering::Relaxed) % self.nodes.len()];
-        self.http.request(method, self.url(url, path)).headers(self.headers())
+        self.http.request(method, self.url(self.current_node(), path)).headers(self.headers())
     }
 }
 

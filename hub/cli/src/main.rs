@@ -12,6 +12,7 @@ mod corrections;
 mod each;
 mod fail;
 mod failed_attempts;
+mod help;
 mod idempotency;
 mod ids;
 mod journal;
@@ -30,7 +31,7 @@ mod wait_all;
 mod watch;
 
 use args::{Cli, Command};
-use clap::Parser;
+use clap::{FromArgMatches, Parser};
 use commands::job::Verb;
 use commands::local::{AgentVerb, HubVerb};
 use std::process::ExitCode;
@@ -53,7 +54,7 @@ fn main() -> ExitCode {
     contexts::Contexts::directory().iter().for_each(|directory| forge_agent::runner::hide(directory));
     // Use the same crypto provider for all TLS in this process.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let cli = match Cli::try_parse() {
+    let cli = match help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             if error.kind() == clap::error::ErrorKind::DisplayHelp

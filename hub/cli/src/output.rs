@@ -285,8 +285,13 @@ pub fn object<T>(format: Format, object: &(impl Serialize + Borrow<T>), columns:
     if !format.is_table() {
         return list(format, object, std::slice::from_ref(object), columns);
     }
-    let line = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object.borrow()));
-    lines(&visible(format, columns).map(line).collect::<Vec<_>>());
+    lines(&rows::<T>(format, object.borrow(), columns));
+}
+
+/// Returns the name and the value of each column that is not empty.
+pub fn rows<T>(format: Format, object: &T, columns: &[Column<T>]) -> Vec<(String, String)> {
+    let row = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object));
+    visible(format, columns).map(row).filter(|(_, value)| !value.is_empty()).collect()
 }
 
 /// Prints aligned name-value pairs, skipping empty values.

@@ -2,7 +2,7 @@
 
 use crate::body::{self, Body};
 use crate::client::Request;
-use crate::commands::{CommandResult, Session, job_output};
+use crate::commands::{CommandResult, Session, diagnosis, job_output};
 use crate::fail::{Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
 use crate::output::{self, Column, Format, column, field, join, text, wide};
 use eventsource_stream::Eventsource;
@@ -80,7 +80,7 @@ pub fn print_event(format: Format, event: &Body<CloudEvent>) {
 /// Waits until a job finishes or the command times out, then prints the job. The exit code reflects its state.
 pub async fn wait(session: &Session, id: &str) -> CommandResult {
     let job = until_finished(session, id).await?;
-    job_output::print(session, &job);
+    diagnosis::print(session, &job).await;
     exit_of_state(job.state).ok_or_else(|| timed_out(id))
 }
 

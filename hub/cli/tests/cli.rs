@@ -12,13 +12,14 @@ mod daemon;
 mod deletion;
 #[path = "cli/fleet.rs"]
 mod fleet;
-
 #[path = "cli/pruning.rs"]
 mod pruning;
 #[path = "cli/run.rs"]
 mod run;
 #[path = "cli/sweeps.rs"]
 mod sweeps;
+#[path = "cli/terminal.rs"]
+mod terminal;
 
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -466,16 +467,6 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
     assert!(submitted.iter().all(|part| of_job[0].contains(part)), "{}", of_job[0]);
     assert!(["shards=40 ", "credits="].iter().all(|part| of_job[1].contains(part)), "{}", of_job[1]);
     assert!(["leader elected node=n1", "agent enrolled agent=a"].iter().all(|part| lines.contains(part)), "{lines}");
-}
-
-#[test]
-fn help_of_a_kind_lists_its_fields_without_a_hub() {
-    let home = Home::new();
-    for command in [&["submit", "ffmpeg", "--help"][..], &["job", "plan", "-h", "ffmpeg"]] {
-        let help = home.run(command).with(0).stdout;
-        assert!(help.contains("  input=@FILE") && help.contains("forge submit ffmpeg input=@FILE"), "{help}");
-    }
-    assert!(home.run(&["submit", "--help"]).with(0).stdout.contains("--priority"));
 }
 
 #[test]

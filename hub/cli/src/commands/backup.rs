@@ -34,8 +34,9 @@ const ROUNDS_MAX: usize = 8;
 pub enum Verb {
     /// Back up the running cluster to a directory (requires cluster:admin)
     #[command(after_help = "\
-The directory holds any number of backups. They share blobs and history, so each one downloads only what is new.
-A backup contains every project's data and the cluster's private keys; protect it like an admin key.
+The directory holds any number of backups. They share blobs and history, so each one downloads
+only what is new. A backup contains every project's data and the cluster's private keys; protect it
+like an admin key.
 
 Examples:
   forge backup create backups
@@ -59,13 +60,14 @@ Examples:
     },
     /// Create the first node of a new incarnation of the cluster from a backup
     #[command(after_help = "\
-Everything that happened after the backup is lost. Stop the old nodes first, unless this is only a drill.
-Retention periods start again, so no job or upload expires until a full period after the restore.
+Everything that happened after the backup is lost. Stop the old nodes first, unless this is only a
+drill. Retention periods start again, so no job or upload expires until a full period after
+the restore.
 
 Examples:
   forge backup restore backups --data DIR --listen 0.0.0.0:7400 --advertise hub4.example.org
   forge hub run --data DIR
-  forge agent run --data AGENT_DIR --hub hub4.example.org:7401     on each agent, if the address has changed")]
+  forge agent run --data AGENT_DIR --hub hub4.example.org:7401    on each agent, for a new address")]
     Restore {
         /// A backup, or a directory of backups for its newest
         backup: PathBuf,

@@ -23,7 +23,9 @@ pub enum Verb {
         name: String,
     },
     /// Add or replace a context, and switch to it
-    #[command(after_help = "Examples:
+    #[command(after_help = "The context saves the values of --url, --key and --ca.
+
+Examples:
   forge context add prod --url https://hub1:7400,https://hub2:7400 --key fk_… --ca ca.pem")]
     Add {
         /// Context name

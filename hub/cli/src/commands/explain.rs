@@ -4,7 +4,8 @@ use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::ids;
 use crate::output::{Column, column, field, join, wide};
-use forge_api::explain::Explanation;
+use forge_api::explain::{Explanation, Reason};
+use forge_api::job::{Job, JobState};
 use forge_api::readable::counted;
 use forge_event::AgentId;
 
@@ -15,7 +16,9 @@ const COLUMNS: &[Column<Explanation>] = &[
     wide(field!("reason", reason)),
     column("cost", |explanation| join(&explanation.cost, "", ToString::to_string)),
     column("last failure", |explanation| {
-        join(&explanation.last_failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
+        // The summary of a job that has failed already quotes it.
+        let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);
+        join(failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),
     // The agents for a job, or the jobs for an agent, that remain after each filter.
     column("candidates", |explanation| {
@@ -30,6 +33,15 @@ pub fn suggestions(explanation: &Explanation) -> String {
         (None, Some(count)) => format!("{} ({} would match)", suggestion.change, counted(count, "more agent")),
         (None, None) => suggestion.change.clone(),
     })
+}
+
+/// Returns what the hub suggests if the job has failed. They only add to its error, so a failed request yields none.
+pub async fn remedies(session: &Session, job: &Job) -> Vec<String> {
+    if job.state != JobState::Failed {
+        return Vec::new();
+    }
+    let explanation = session.client.json::<Explanation>(Request::get(format!("/v1/jobs/{}/explain", job.id))).await;
+    explanation.map(|explanation| suggestions(&explanation).lines().map(String::from).collect()).unwrap_or_default()
 }
 
 pub async fn run(session: &Session, id: &str) -> CommandResult {

@@ -6,7 +6,8 @@ pub use super::submit::Submit;
 use super::job_filters::Filters;
 use super::tasks::{self, logs::Selection};
 use super::{
-    CommandResult, Session, blob, change, confirm, explain, is_interactive, job_output, logs, plan, plot, sweep, trace,
+    CommandResult, Session, blob, change, confirm, diagnosis, explain, is_interactive, job_output, logs, plan, plot,
+    sweep, trace,
 };
 use crate::body::Body;
 use crate::client::{Request, path};
@@ -90,7 +91,7 @@ pub enum Verb {
   forge job logs last --follow    all tasks as they run, with the task before each line
   forge job logs last --failed    only the tasks that have failed
   forge job logs last --task 17   the stdout and stderr of one task, unchanged
-  forge job logs last --raw       those of all tasks, unchanged and in task order, like `parallel -k`
+  forge job logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
   forge job logs j1842.17.2       why an agent could not complete one attempt")]
     Logs {
         /// Job, shard or attempt ID
@@ -132,7 +133,7 @@ pub enum Verb {
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Explain why a job or shard is waiting
+    /// Explain why a job, task or shard is waiting, or why a job failed
     Explain(IdArgument),
     /// Cancel a job
     Cancel {
@@ -298,7 +299,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
         output::out("\n");
         print_result(session, id).await?;
     } else {
-        job_output::print(session, &job);
+        diagnosis::print(session, &job).await;
     }
     code.ok_or_else(|| watch::timed_out(id))
 }
@@ -341,7 +342,7 @@ async fn get(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
 }
 
 async fn show(session: &Session, id: &str) -> CommandResult {
-    job_output::print(session, &get(session, id).await?);
+    diagnosis::print(session, &get(session, id).await?).await;
     Ok(0)
 }
 
@@ -365,7 +366,7 @@ pub async fn finish(session: &Session, id: &str) -> CommandResult {
     if job.tasks.is_some() && session.global.output != Format::Id {
         return tasks::finish(session, &job, None).await;
     }
-    job_output::print(session, &job);
+    diagnosis::print(session, &job).await;
     exit_of_state(job.state).ok_or_else(|| watch::timed_out(id))
 }
 

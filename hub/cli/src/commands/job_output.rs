@@ -17,6 +17,19 @@ use serde_json::Value;
 /// Line width at which parameters are wrapped.
 const WIDTH: usize = 100;
 
+/// What further requests have found out about a job, as lines of text.
+#[derive(Default)]
+pub struct Diagnosis {
+    /// The failed tasks, by cause.
+    pub failures: Vec<String>,
+    /// Whether `failures` make the job's own error redundant.
+    pub replaces_error: bool,
+    /// What an active job is doing or waiting for, in more detail than its waiting reason.
+    pub scheduling: Option<String>,
+    /// What to do next.
+    pub help: Vec<String>,
+}
+
 /// A job as of a point in time. Serializes as the job alone.
 #[derive(Serialize)]
 #[serde(transparent)]
@@ -27,11 +40,13 @@ struct View {
     /// Omits the summary and digest, because the full result is printed next.
     #[serde(skip)]
     hide_result: bool,
+    #[serde(skip)]
+    diagnosis: Diagnosis,
 }
 
 impl View {
     fn new(session: &Session, job: &Body<Job>) -> View {
-        View { job: job.clone(), now: session.client.as_of(), hide_result: false }
+        View { job: job.clone(), now: session.client.as_of(), hide_result: false, diagnosis: Diagnosis::default() }
     }
 
     fn result(&self) -> Option<&JobResult> {
@@ -53,9 +68,15 @@ const DETAILS: &[Column<View>] = &[
     column("inputs", inputs),
     column("after", dependencies),
     with_symbol(field!("state", job.state)),
-    column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
+    column("waiting", |view| match view.diagnosis.scheduling {
+        Some(_) => String::new(),
+        None => join(&view.job.waiting_reason, "", |reason| reason.text.clone()),
+    }),
+    column("scheduling", |view| view.diagnosis.scheduling.clone().unwrap_or_default()),
     column("result", |view| join(view.result(), "", summary)),
-    column("error", |view| error(&view.job)),
+    column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
+    column("failures", |view| view.diagnosis.failures.join("\n")),
+    column("help", |view| view.diagnosis.help.join("\n")),
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),
     column("tasks", |view| {
@@ -91,10 +112,19 @@ const LIST: &[Column<View>] = &[
 ];
 
 pub fn print(session: &Session, job: &Body<Job>) {
+    print_with(session, job, Diagnosis::default());
+}
+
+pub fn print_with(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) {
     match session.global.output {
         Format::Csv => output::out(&format!("{}{}", csv::JOB_HEADING, csv::job_row(job))),
-        format => output::object(format, &View::new(session, job), DETAILS),
+        format => output::object(format, &View { diagnosis, ..View::new(session, job) }, DETAILS),
     }
+}
+
+/// Returns the detail view as names and values.
+pub fn rows(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) -> Vec<(String, String)> {
+    output::rows(session.global.output, &View { diagnosis, ..View::new(session, job) }, DETAILS)
 }
 
 /// Prints the detail view without the result's summary and digest.
@@ -240,7 +270,7 @@ fn error(job: &Job) -> String {
 }
 
 /// Returns the result's summary or, failing that, why there is none.
-fn outcome(job: &Job) -> String {
+pub fn outcome(job: &Job) -> String {
     let summary = job.result.as_ref().and_then(|result| match result.recalled_index {
         Some(_) => Some("recalled".into()),
         None => result.summary.clone(),

@@ -38,15 +38,17 @@ const DEV_TIMEOUT: Duration = Duration::from_secs(1);
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 const RECOVER_HELP: &str = "\
-A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once they return.
-Use this command only if they are permanently lost:
+A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once
+they return. Use this command only if they are permanently lost:
   1. Stop the surviving node. If there are several, pick the one with the highest LAST LOG in
      `forge cluster status --local -o wide`.
   2. forge hub recover --data DIR
   3. forge hub run --data DIR                existing agents, clients and keys keep working
   4. forge cluster add                       run twice to get back to three nodes
 
-Events that had not been replicated to this node are lost, even if they were acknowledged. The command reports where the log ends. Delete the data directories of the lost nodes; a removed node that is started by mistake shuts down.";
+Events that had not been replicated to this node are lost, even if they were acknowledged. The
+command reports where the log ends. Delete the data directories of the lost nodes; a removed node
+that is started by mistake shuts down.";
 
 #[derive(Subcommand)]
 pub enum HubVerb {
@@ -55,7 +57,8 @@ pub enum HubVerb {
   forge hub init --data D1 && forge hub run --data D1
   forge cluster add              prints a join token for the next node:
   forge hub init --data D2 --join TOKEN && forge hub run --data D2
-  forge hub init --data D --listen [::]:7400 --advertise hub1.example.org --tls-cert chain.pem --tls-key key.pem")]
+  forge hub init --data D --listen [::]:7400 --advertise hub1.example.org \\
+      --tls-cert chain.pem --tls-key key.pem")]
     Init {
         /// Data directory of the node
         #[arg(long)]
@@ -81,8 +84,8 @@ pub enum HubVerb {
     },
     /// Create a new admin key, using write access to a node's data directory instead of an API key
     #[command(after_help = "\
-The node must be running, unless it is the only voter. The key is printed and saved as DIR/admin.key. Existing keys stay
-valid until you revoke them.
+The node must be running, unless it is the only voter. The key is printed and saved as
+DIR/admin.key. Existing keys stay valid until you revoke them.
 
 Examples:
   forge hub key --data DIR

@@ -25,9 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum ExportFormat {
-    /// Binary archive, for `forge log verify` and `forge log replay`
     Forge,
-    /// Newline-delimited JSON
     Ndjson,
 }
 
@@ -90,7 +88,7 @@ pub enum Verb {
         /// Last event index, rounded down to the end of a batch
         #[arg(long)]
         to: Option<u64>,
-        /// Export format
+        /// A binary archive for `forge log verify` and `forge log replay`, or newline-delimited JSON
         #[arg(long, value_enum, default_value = "forge")]
         format: ExportFormat,
     },

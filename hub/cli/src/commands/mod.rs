@@ -8,8 +8,10 @@ mod change;
 pub mod cluster;
 mod command_output;
 pub mod context;
+pub mod dashboard;
 mod deletion;
-mod explain;
+pub mod diagnosis;
+pub mod explain;
 mod export_file;
 mod input_files;
 pub mod job;
@@ -133,9 +135,10 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
         Command::Run(options) => run::run(session, &options).await,
         Command::Submit(submit) => job::submit(session, submit).await,
         Command::Watch(argument) => job::watch(session, &argument.id).await,
-        Command::Explain(argument) => explain::run(session, &argument.id).await,
+        Command::Explain { id } => explain::run(session, &id).await,
         Command::Jobs(list) => job::run(session, job::Verb::List(list)).await,
         Command::Top => top::run(session).await,
+        Command::Dashboard(options) => dashboard::run(session, &options).await,
         Command::Job(verb) => job::run(session, verb).await,
         Command::Log(verb) => log::run(session, verb).await,
         Command::Cluster { verb } => {

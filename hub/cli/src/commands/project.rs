@@ -70,8 +70,9 @@ pub enum Verb {
     },
     /// Allow a provider's agents to run a project's commands
     #[command(after_help = "\
-The provider can then read the programs and inputs of `forge run`, and their results are not verified. The owner of each
-agent has to agree too, with `forge agent run --allow-commands PROJECT`.
+The provider can then read the programs and inputs of `forge run`, and their results are not
+verified. The owner of each agent has to agree too, with
+`forge agent run --allow-commands PROJECT`.
 
 Examples:
   forge project allow ocean v12")]
@@ -126,28 +127,28 @@ impl Consent {
 #[derive(Args, Default, PartialEq)]
 pub struct QuotaChanges {
     /// Maximum credits reserved for active jobs, or `none`
-    #[arg(long)]
+    #[arg(long, value_name = "CREDITS")]
     credits: Option<String>,
     /// Maximum concurrently running shards, or `none`
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     shards: Option<String>,
     /// Maximum total blob size in bytes, e.g. 1e9, or `none` for the default
-    #[arg(long)]
+    #[arg(long, value_name = "BYTES")]
     blob_bytes: Option<String>,
     /// Maximum number of blobs, or `none` for the default
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     blob_count: Option<String>,
     /// Maximum accumulator memory for active jobs in bytes, or `none` for the default
-    #[arg(long)]
+    #[arg(long, value_name = "BYTES")]
     vmem_bytes: Option<String>,
     /// Maximum concurrent uploads per node, or `none` for the default
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     uploads: Option<String>,
     /// Maximum credits reserved per day (UTC), or `none`
-    #[arg(long)]
+    #[arg(long, value_name = "CREDITS")]
     credits_per_day: Option<String>,
     /// Maximum job submissions per minute, or `none`
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     submissions_per_minute: Option<String>,
 }
 

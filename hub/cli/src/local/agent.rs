@@ -17,13 +17,13 @@ use tokio::signal::unix::{SignalKind, signal};
 
 pub const EXAMPLES: &str = "Examples:
   forge agent run --data DIR                            an agent that has enrolled
-  forge agent run --data DIR --token-file FILE          enrol at the first start, and keep the identity
+  forge agent run --data DIR --token-file FILE          enrol once, and keep the identity
   forge agent run --data DIR --hub HOST:7401            the hub has a new address
   forge agent run --data DIR --allow-commands ocean     also run the programs of project ocean
   FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
 
 SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
-The agent needs outbound UDP to the hub's agent port (7401), and TCP to its REST port (7400) for files.";
+The agent needs outbound UDP to the hub's agent port (7401) and, for files, TCP to port 7400.";
 
 /// How an agent enrols and when it exits.
 #[derive(Args)]

@@ -46,7 +46,7 @@ impl Ready {
         output::err(&format!("  ✓ agents     {agents} ready"));
         output::err(&format!("  ✓ project    demo (1,000,000 credits); API key saved to context \"{}\"", self.context));
         if let Some(link) = &self.dashboard {
-            output::err(&format!("  ✓ dashboard  {link} (one-time login link)"));
+            output::err(&format!("  ✓ dashboard  {link} (works once; later, run `forge dashboard`)"));
         }
         output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
         output::err("        forge run --each n=1..3 -- echo {n}");

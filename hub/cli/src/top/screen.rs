@@ -1,15 +1,19 @@
 //! Full-screen terminal handling for `forge top`.
 
+use super::draw::CURSOR;
+use super::selection::Key;
 use crossterm::cursor::{Hide, MoveTo, Show};
+use crossterm::style::{Attribute, SetAttribute};
 use crossterm::terminal::{
     self, Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen,
 };
 use crossterm::{execute, queue};
 use std::io::{self, Read, Write, stdin, stdout};
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-const CTRL_C: u8 = 3;
-const ESCAPE: u8 = 27;
+/// Maximum number of keys that have been pressed but not handled.
+const KEYS_MAX: usize = 64;
 
 /// A guard that restores the terminal when dropped.
 pub struct Screen;
@@ -22,17 +26,23 @@ impl Screen {
         Ok(screen)
     }
 
-    /// Renders a frame, with `footer` on the last line. `draw` receives the available height.
-    pub fn show(&self, draw: impl FnOnce(usize) -> Vec<String>, footer: &str) -> io::Result<()> {
-        let height = usize::from(terminal::size()?.1);
-        let mut lines = draw(height.saturating_sub(1));
+    /// Renders a frame, with `footer` on the last line. `draw` receives the available width and height.
+    pub fn show(&self, draw: impl FnOnce(u16, usize) -> Vec<String>, footer: &str) -> io::Result<()> {
+        let (width, height) = terminal::size()?;
+        let height = usize::from(height);
+        let mut lines = draw(width, height.saturating_sub(1));
         lines.resize(height.saturating_sub(1), String::new());
         lines.push(footer.into());
-        let mut out = stdout().lock();
+        // One write, so that the frame does not flicker.
+        let mut frame = Vec::new();
         for (row, line) in lines.iter().enumerate() {
-            queue!(out, MoveTo(0, row as u16), Clear(ClearType::CurrentLine))?;
-            out.write_all(line.as_bytes())?;
+            let style = if line.starts_with(CURSOR) { Attribute::Reverse } else { Attribute::Reset };
+            queue!(frame, MoveTo(0, row as u16), Clear(ClearType::CurrentLine), SetAttribute(style))?;
+            frame.extend(clipped(line, width.into()).bytes());
+            queue!(frame, SetAttribute(Attribute::Reset))?;
         }
+        let mut out = stdout().lock();
+        out.write_all(&frame)?;
         out.flush()
     }
 }
@@ -44,18 +54,29 @@ impl Drop for Screen {
     }
 }
 
-/// Resolves when the user presses `q`, Escape or Ctrl-C. Keys are read on a detached thread.
-pub fn quit() -> oneshot::Receiver<()> {
-    let (sender, receiver) = oneshot::channel();
+/// Ends a line that is wider than `width` columns with an ellipsis.
+fn clipped(line: &str, width: usize) -> String {
+    if line.width() <= width {
+        return line.into();
+    }
+    let mut used = 0;
+    let fits = |c: &char| {
+        used += c.width().unwrap_or(0);
+        used < width
+    };
+    line.chars().take_while(fits).chain(['…']).collect()
+}
+
+/// Returns the keys that the user presses, until stdin ends. They are read on a detached thread.
+pub fn keys() -> mpsc::Receiver<Key> {
+    let (sender, receiver) = mpsc::channel(KEYS_MAX);
     std::thread::spawn(move || {
-        let mut keys = [0; 16];
-        // Match whole reads, because arrow keys also start with Escape.
-        while let Ok(count @ 1..) = stdin().read(&mut keys) {
-            if matches!(keys[..count], [b'q' | CTRL_C | ESCAPE]) {
+        let mut bytes = [0; 1024];
+        while let Ok(count @ 1..) = stdin().read(&mut bytes) {
+            if Key::all_in(&bytes[..count]).into_iter().any(|key| sender.blocking_send(key).is_err()) {
                 break;
             }
         }
-        let _ = sender.send(());
     });
     receiver
 }

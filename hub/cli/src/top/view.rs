@@ -1,10 +1,13 @@
 //! Fetches the data that `forge top` displays.
 
+use crate::body::Body;
 use crate::client::{Client, Request, Response, path};
+use crate::commands::{Session, diagnosis, explain, job_output};
 use crate::fail::{AUTH, Failure};
 use forge_api::activity::Activity;
-use forge_api::agent::AgentSummary;
+use forge_api::agent::{Agent, AgentSummary};
 use forge_api::cluster::Cluster;
+use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::overview::{self, Waiting};
 use forge_api::page::Page;
@@ -16,7 +19,10 @@ use tokio::time::Instant;
 
 const RUNNING: &[JobState] = &[JobState::Running, JobState::Verifying, JobState::Reducing];
 const WAITING: &[JobState] = &[JobState::Planning, JobState::Queued, JobState::Paused];
-const JOBS_MAX: usize = 100;
+const FINISHED: &[JobState] = &[JobState::Succeeded, JobState::Failed, JobState::Cancelled];
+/// Maximum number of running jobs, of waiting jobs and of agents that are listed.
+const ROWS_MAX: usize = 100;
+const FINISHED_MAX: usize = 5;
 /// Averaging window for the throughput.
 const WINDOW: Duration = Duration::from_secs(5);
 
@@ -25,9 +31,14 @@ const WINDOW: Duration = Duration::from_secs(5);
 pub struct View {
     pub cluster: Option<Cluster>,
     pub agents: Option<AgentSummary>,
+    /// The connected agents, busy ones first.
+    pub connected: Vec<Agent>,
     pub jobs: JobSummary,
     /// The most recently submitted running jobs.
     pub running: Vec<Job>,
+    /// The same for jobs that are being planned, queued or paused, and for those that have finished.
+    pub queued: Vec<Job>,
+    pub finished: Vec<Job>,
     pub waiting: Vec<Waiting>,
     pub activity: Activity,
     pub shards_per_second: f64,
@@ -39,11 +50,19 @@ impl View {
     /// Fetches a snapshot, retrying each request for up to `retry_for`.
     pub async fn read(client: &Client, retry_for: Duration) -> Result<View, Failure> {
         let source = Source { client, retry_for };
-        let jobs = async |states: &[JobState]| -> Result<Page<Job>, Failure> {
-            let filters = [("state", Some(crate::output::text(&states))), ("limit", Some(JOBS_MAX.to_string()))];
-            source.get(&path("/v1/jobs", &filters)).await
+        let jobs = async |states: &[JobState], limit: usize| -> Result<Vec<Job>, Failure> {
+            let filters = [("state", Some(crate::output::text(&states))), ("limit", Some(limit.to_string()))];
+            Ok(source.get::<Page<Job>>(&path("/v1/jobs", &filters)).await?.data)
         };
-        let (running, waiting) = (jobs(RUNNING).await?.data, jobs(WAITING).await?.data);
+        // In the order of a job's life, so that one which moves on between two requests is not missed.
+        let mut queued = jobs(WAITING, ROWS_MAX).await?;
+        let mut running = jobs(RUNNING, ROWS_MAX).await?;
+        let finished = jobs(FINISHED, FINISHED_MAX).await?;
+        queued.retain(|job| running.iter().chain(&finished).all(|later| later.id != job.id));
+        running.retain(|job| finished.iter().all(|later| later.id != job.id));
+        let agents = source.get::<Page<Agent>>(&format!("/v1/agents?state=ready,busy,draining&limit={ROWS_MAX}")).await;
+        let mut connected = if_allowed(agents)?.map(|page| page.data).unwrap_or_default();
+        connected.sort_by_key(|agent| agent.leases == 0);
         let all: Option<Activity> = if_allowed(source.get("/v1/activity?all=true").await)?;
         let activity = match all {
             Some(all) => all,
@@ -56,12 +75,20 @@ impl View {
             cluster: if_allowed(source.get("/v1/cluster").await)?,
             agents: if_allowed(source.get("/v1/agents/summary").await)?,
             jobs: source.get("/v1/jobs/summary").await?,
-            waiting: overview::waiting(running.iter().chain(&waiting)),
+            waiting: overview::waiting(running.iter().chain(&queued)),
+            connected,
             running,
+            queued,
+            finished,
             activity,
             shards_per_second: minute as f64 / 60.0,
             latencies: overview::latencies(&String::from_utf8_lossy(&metrics)),
         })
+    }
+
+    /// Returns the jobs in the order in which they are shown.
+    pub fn listed(&self) -> impl Iterator<Item = &Job> {
+        self.running.iter().chain(&self.queued).chain(&self.finished)
     }
 
     pub fn running_count(&self) -> u64 {
@@ -71,6 +98,19 @@ impl View {
     pub fn waiting_count(&self) -> u64 {
         self.jobs.count(WAITING)
     }
+}
+
+/// Returns the rows of `forge job show` and, for an active job, what `forge explain` adds.
+pub async fn details(session: &Session, id: &str) -> Result<Vec<(String, String)>, Failure> {
+    let source = Source { client: &session.client, retry_for: Duration::ZERO };
+    let job: Body<Job> = source.get(&format!("/v1/jobs/{id}")).await?;
+    let mut diagnosis = diagnosis::of(session, &job).await;
+    if !job.state.is_final() {
+        let explanation: Explanation = source.get(&format!("/v1/jobs/{id}/explain")).await?;
+        diagnosis.help.extend(explain::suggestions(&explanation).lines().map(String::from));
+        diagnosis.scheduling = Some(explanation.headline);
+    }
+    Ok(job_output::rows(session, &job, diagnosis))
 }
 
 /// A client with a custom retry budget.

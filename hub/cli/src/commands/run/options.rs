@@ -31,15 +31,15 @@ object, such as {\"price\": 7.13}, its fields become columns of the table. COMMA
 values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 By default, a task has 1 core, 1 GiB of memory, 1 hour and no network.
 
-{all-args}
-
-Afterwards, see `forge job logs last`, `forge job result last -o csv` and `forge job retry last --failed`.
-Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
-124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.
+{all-args}{after-help}
 ";
 
+const AFTER_HELP: &str = "Afterwards, see `forge job logs last` and `forge job retry last --failed`.
+Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
+124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.";
+
 #[derive(Args)]
-#[command(help_template = HELP, disable_help_flag = true, disable_version_flag = true, arg_required_else_help = true)]
+#[command(help_template = HELP, after_help = AFTER_HELP, disable_help_flag = true, arg_required_else_help = true)]
 #[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
 pub struct Run {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of

@@ -139,7 +139,7 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
         (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause).with_fix("raise `--memory`")),
         (_, Some(cause @ Cause::OutOfDisk)) => Err(failure(RUN_FAILED, cause).with_fix("raise `--disk`")),
         (_, Some(cause @ Cause::NotStarted)) => Err(failure(NOT_STARTED, cause)),
-        (_, Some(cause)) => Err(failure(RUN_FAILED, cause)),
+        (_, Some(cause)) => Err(tasks::fix(job, cause).into_iter().fold(failure(RUN_FAILED, cause), Failure::with_fix)),
     }
 }
 

@@ -1,15 +1,17 @@
-//! What is printed below a table of tasks: the counts, the failures by cause, and the command that retries them.
+//! The failures of a job's tasks by cause, and the command that retries them.
 
 use super::log_reader::{LogReader, text};
 use super::rows;
 use crate::client::Request;
-use crate::commands::{Session, command_output};
+use crate::commands::job_output::Diagnosis;
+use crate::commands::{Session, command_output, explain};
 use crate::fail::Failure;
 use crate::output::{self, join};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, credits};
-use forge_api::task::{Cause, FailureGroup, Task};
+use forge_api::task::{Cause, FailureGroup, Task, advice};
 use forge_api::task_log::LogStream;
+use owo_colors::Style;
 use std::time::Duration;
 
 /// Maximum number of causes that are shown, and of tasks that are named for each.
@@ -19,7 +21,7 @@ const EXAMPLES_MAX: usize = 5;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 3;
 
-/// Prints to stderr, unless the format is JSON.
+/// Prints the counts and the diagnosis below a table of tasks: to stderr, unless the format is JSON.
 pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     if session.global.output.is_json() {
         return Ok(());
@@ -33,35 +35,62 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
         state => format!(" is {state}"),
     };
     output::err(&format!("{id}{state}{counts}; {} credits", credits(&job.credits.spent)));
-    // Failed tasks speak for themselves, unless they have stopped the others.
-    let is_explained = job.state == JobState::Cancelled || (tasks.failed > 0 && tasks.cancelled == 0);
-    if let Some(error) = job.error.as_ref().filter(|_| !is_explained) {
+    let Diagnosis { failures, replaces_error, help, .. } = diagnose(session, job).await?;
+    if let Some(error) = job.error.as_ref().filter(|_| !replaces_error && job.state != JobState::Cancelled) {
         output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
     }
+    failures.iter().for_each(|line| output::err(&format!("  {line}")));
+    help.iter().for_each(|line| output::styled(Style::new().green(), "help:", &format!(" {line}")));
+    Ok(())
+}
+
+/// Groups a job's failed tasks by cause, each with the end of one task's stderr, and says what to do next.
+pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure> {
+    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
     let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
-    let mut examples = Vec::new();
+    let (mut failures, mut help, mut examples) = (Vec::new(), Vec::new(), Vec::new());
     for group in groups.iter().take(GROUPS_MAX) {
-        output::err(&format!("  {}", heading(group)));
+        failures.push(heading(group));
+        help.extend(fix(job, group.cause));
         let Some(first) = group.tasks.first() else { continue };
         let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
-        end_of_stderr(session, id, &task).await?.iter().for_each(|line| output::err(&format!("    | {line}")));
+        let mut excerpt = end_of_stderr(session, id, &task).await?;
+        // A traceback ends with the exception, which is in the heading.
+        excerpt.pop_if(|line| group.cause == Cause::Exception && group.detail.ends_with(line.as_str()));
+        failures.extend(excerpt.iter().map(|line| format!("  | {line}")));
         examples.push(task);
     }
     let shown: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
     if tasks.failed > shown {
-        output::err(&format!("  and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
+        failures.push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
     }
-    if tasks.failed > 0 {
-        output::err(&format!("Logs:   forge job logs {id} --failed"));
+    if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
+        help.push(format!("read their output: forge job logs {id} --failed"));
     }
-    if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
-        output::err(&format!("Retry:  forge job retry {id} --failed{} --wait", larger_limits(job, &examples)));
-        output::err(match command_output::python_spec(job) {
-            Some(_) => "        (that calls the same code again; after a change, submit it anew from Python)",
-            None => "        (add `--input FILE` for each file that you have changed since)",
-        });
+    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == forge_projections::jobs::Failure::TASKS);
+    if job.state == JobState::Failed && !is_own_error {
+        // Something else has stopped the job, such as its deadline.
+        help.extend(explain::remedies(session, job).await);
+    } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
+        let limits = larger_limits(job, &examples);
+        help.push(format!("run what did not succeed: forge job retry {id} --failed{limits} --wait"));
+        if groups.iter().any(|group| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception)) {
+            help.push(match command_output::python_spec(job) {
+                Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
+                None => "add `--input FILE` for each file that you have changed since".into(),
+            });
+        }
     }
-    Ok(())
+    // Failed tasks speak for themselves, unless they have stopped the others.
+    let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
+    Ok(Diagnosis { failures, replaces_error, help, scheduling: None })
+}
+
+/// Returns what helps against a cause, unless the task's own message or the retry command already shows it.
+pub fn fix(job: &Job, cause: Cause) -> Option<String> {
+    let is_needed = matches!(cause, Cause::MissingOutput | Cause::UnsafeOutput | Cause::TooManyOutputs | Cause::Lost);
+    let (first, rest) = advice(job, cause).trim_end_matches('.').split_at_checked(1).filter(|_| is_needed)?;
+    Some(first.to_lowercase() + rest)
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.

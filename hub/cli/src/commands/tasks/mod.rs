@@ -9,6 +9,7 @@ mod rows;
 mod save;
 mod table;
 
+pub use failures::{diagnose, fix};
 pub use log_reader::LogReader;
 pub use resources::{Resources, size};
 pub use save::{Existing, Save};

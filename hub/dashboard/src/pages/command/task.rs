@@ -21,6 +21,8 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+pub use forge_api::task::advice;
+
 /// Maximum number and size of the output files that are shown as images.
 const IMAGES_MAX: usize = 6;
 const IMAGE_BYTES_MAX: u64 = 16 << 20;
@@ -34,28 +36,6 @@ pub fn cause_label(job: &Job, cause: Cause) -> String {
         Cause::Exit if job.kind == forge_adapters::python::KIND => "Worker exited".into(),
         Cause::Exit => "Non-zero exit".into(),
         _ => label(cause.name()),
-    }
-}
-
-/// Returns what helps against a cause of failure.
-pub fn advice(job: &Job, cause: Cause) -> &'static str {
-    let is_python = job.kind == forge_adapters::python::KIND;
-    match cause {
-        Cause::Exit if is_python => "The function ended its interpreter instead of returning. Check stderr.",
-        Cause::NotStarted if is_python => "Check that the agents can start Python and install the job’s packages.",
-        Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
-        Cause::Signal => "The program crashed or was killed. Check stderr.",
-        Cause::Exception => "The traceback is on stderr. If the failure is temporary, retry, or pass `retries=N`.",
-        Cause::Timeout => "Retry with a longer time limit.",
-        Cause::OutOfMemory => "Retry with more memory.",
-        Cause::OutOfDisk => "Retry with more scratch space.",
-        Cause::MissingOutput => {
-            "Check that `--output` names what the program writes, relative to its working directory."
-        }
-        Cause::UnsafeOutput => "Write regular files, or put links and special files into an archive.",
-        Cause::TooManyOutputs => "Put the files into an archive, and declare that as the output.",
-        Cause::Lost => "Its agents crashed or disconnected. Check them, then retry.",
-        Cause::NotStarted => "Check that the program is installed on the agents, or send it along with `--input`.",
     }
 }
 
