@@ -6,14 +6,19 @@
 [1, 2]
 """
 
+from . import _joblib_hook
+from ._calls import Caller, CallOptions
 from ._client import Client
+from ._executor import Executor
 from ._job import Job
 from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
 from ._results import Estimate, Histogram, Losses, Video
 from ._tasks import Task, TaskJob, TaskTable
+from ._values import PythonJob
 from .errors import (
     AuthenticationError,
+    CallError,
     ConflictError,
     ForgeError,
     ForgeWarning,
@@ -27,9 +32,13 @@ from .errors import (
 
 __all__ = [
     "AuthenticationError",
+    "CallError",
+    "CallOptions",
+    "Caller",
     "Client",
     "ConflictError",
     "Estimate",
+    "Executor",
     "ForgeError",
     "ForgeWarning",
     "Histogram",
@@ -42,6 +51,7 @@ __all__ = [
     "LocalClient",
     "Losses",
     "NotFoundError",
+    "PythonJob",
     "Task",
     "TaskJob",
     "TaskOptions",
@@ -50,3 +60,5 @@ __all__ = [
     "Video",
     "local",
 ]
+
+_joblib_hook.install()

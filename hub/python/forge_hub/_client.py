@@ -6,24 +6,31 @@ import itertools
 import os
 import re
 import weakref
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from . import _context, _display, _kinds, _run
+from ._calls import Caller, CallOptions
+from ._executor import Executor
 from ._job import Job
 from ._options import JobOptions, TaskOptions
 from ._results import DECODERS, Estimate, Losses, Video
 from ._tasks import TaskJob, TaskTable
 from ._transport import PAGE_ITEMS_MAX, Transport
-from .errors import NotFoundError
+from ._values import PythonJob
+from .errors import InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 #: The class that decodes the result of each kind. Other kinds return their result document.
 _JOB_CLASSES: dict[str, type[Job[Any]]] = {
     **dict.fromkeys(DECODERS, _kinds.BuiltinJob),
     "command": _run.CommandJob,
+    "python": PythonJob,
 }
 
 _clients: weakref.WeakValueDictionary[int, Client] = weakref.WeakValueDictionary()
@@ -110,6 +117,89 @@ class Client:
         return _display.card("Forge Hub", facts)
 
     # Python functions
+
+    def map(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        /,
+        *more_items: Iterable[Any],
+        return_exceptions: bool = False,
+        progress: bool | None = None,
+        **options: Unpack[CallOptions],
+    ) -> list[T]:
+        """Call a function for each item, and return the values in order.
+
+        The function travels with the local modules that it uses. Ctrl-C stops waiting, and leaves the job running.
+
+        Parameters
+        ----------
+        function : callable
+        items, *more_items : iterable
+            One for each of the function's arguments, as for the built-in `map`.
+        return_exceptions : bool
+            Return the exception of a call that fails in its place. Otherwise the first one is raised, once all calls
+            have finished; see `PythonJob.result`.
+        progress : bool, optional
+            Whether to show a progress bar. By default, terminals and notebooks get one after half a second.
+        **options
+            `CallOptions`.
+
+        Examples
+        --------
+        >>> hub.map(pow, [2, 3], [10, 2], memory="2G", time_limit="5m")
+        [1024, 9]
+        """
+        job = self.options(**options)._map(function, (items, *more_items))
+        return job.result(progress=progress, return_exceptions=return_exceptions) if job else []
+
+    def map_async(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        /,
+        *more_items: Iterable[Any],
+        **options: Unpack[CallOptions],
+    ) -> PythonJob[list[T]]:
+        """Start a `map` of at least one item, and return its job without waiting.
+
+        Examples
+        --------
+        >>> for position, value in hub.map_async(simulate, rates).as_completed():
+        ...     print(rates[position], value)
+        """
+        if job := self.options(**options)._map(function, (items, *more_items)):
+            return job
+        raise InvalidRequestError("there are no items", "bad-items", ["a job needs at least one; `map` accepts none"])
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
+        """Start ``function(*args, **kwargs)``, and return its job. All keywords go to the function; see `options`.
+
+        Examples
+        --------
+        >>> hub.submit(int, "ff", base=16).result()
+        255
+        """
+        return self.options().submit(function, *args, **kwargs)
+
+    def options(self, **options: Unpack[CallOptions]) -> Caller:
+        """Return an object whose `submit` uses these `CallOptions`.
+
+        Examples
+        --------
+        >>> hub.options(gpu=1, memory="16G").submit(train, epochs=10).result()
+        """
+        return Caller(self._transport, self._task_options(options), self._pins_packages)
+
+    def executor(self, **options: Unpack[CallOptions]) -> Executor:
+        """Return a `concurrent.futures.Executor` whose calls use these `CallOptions`.
+
+        Examples
+        --------
+        >>> with hub.executor() as pool:
+        ...     futures = [pool.submit(simulate, rate) for rate in rates]
+        """
+        return Executor(self.options(**options))
 
     # Programs
 

@@ -78,6 +78,25 @@ class JobFailedError(JobError):
     """The job failed. The results of the tasks that succeeded are kept."""
 
 
+class CallError(JobFailedError):
+    """A call of a Python function has no value. If it raised an exception that can be pickled, this is its cause.
+
+    Its `code` is ``exception``, ``unpickling``, or another cause of a failed task, such as ``timeout``.
+
+    Attributes
+    ----------
+    item : int
+        The call's position in its job.
+    type_name, message, traceback : str or None
+        The exception that the function raised.
+    """
+
+    item = 0
+    type_name: str | None = None
+    message: str | None = None
+    traceback: str | None = None
+
+
 class JobCancelledError(JobError):
     """The job was cancelled."""
 

@@ -70,7 +70,7 @@ def test_value_beyond_the_scratch_space_fails_only_its_call(hub: forge_hub.Clien
 
 
 def test_unpicklable_value_is_an_exception(hub: forge_hub.Client) -> None:
-    with pytest.raises(Exception, match="cannot pickle the return value: .*lock"):
+    with pytest.raises(Exception, match=r"cannot pickle the return value: .*lock"):
         hub.submit(lambda: threading.Lock()).result()
 
 

@@ -1,0 +1,43 @@
+"""Registers the joblib backend as soon as joblib is imported. joblib has no entry points, and is slow to import."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+
+def install() -> None:
+    """Register the backend now if joblib is loaded, and otherwise right after its import."""
+    if joblib := sys.modules.get("joblib"):
+        _register(joblib)
+    else:
+        sys.meta_path.insert(0, _Finder())
+
+
+def _register(joblib: ModuleType) -> None:
+    def backend(**options: Any) -> Any:
+        from ._joblib import Backend
+
+        return Backend(**options)
+
+    joblib.register_parallel_backend("forge", backend)
+
+
+class _Finder:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target) if name == "joblib" else None
+        if spec is None or spec.origin is None:
+            return None
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def execute_and_register(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == name:
+                _register(module)
+
+        loader.exec_module = execute_and_register
+        return spec
