@@ -1,10 +1,13 @@
 """Sample data: jobs of every kind and state, two projects, and agents at every trust level."""
 
+import itertools
 import math
 import pathlib
+import pickle
 import shutil
 import struct
 import subprocess
+import sys
 
 DATA = pathlib.Path(__file__).parent.parent / "oracles" / "data"
 CLIENT = ["jobs:read", "jobs:write", "blobs", "ledger:read"]
@@ -83,6 +86,7 @@ def populate(hub):
     assert hub.wait(failed) == "failed"
 
     add_commands(hub, option)
+    add_python_job(hub)
 
     other = hub.call("POST", "/v1/projects", {"name": "ocean"})["id"]
     hub.call("POST", f"/v1/projects/{other}/credits", {"amount": "50", "reference": "invoice 7"}, hub.admin_key)
@@ -107,6 +111,15 @@ def add_commands(hub, option):
         spec = {**option, "params": {**option["params"], "strike": strike}, "samples": 10_000}
         jobs.append(hub.submit(f"strike-{strike}", "monte_carlo", spec, labels={"sweep": "s0123456789", "each.strike": str(strike)}))
     assert [hub.wait(job) for job in [hub.study, *jobs]] == ["failed"] + ["succeeded"] * len(jobs)
+
+
+def add_python_job(hub):
+    """Adds a map over three items, one of which raises an exception."""
+    items = [pickle.dumps(item) for item in (4, -1, 9)]
+    index = struct.pack("<5Q", len(items), 0, *itertools.accumulate(map(len, items)))
+    spec = {"python": "{}.{}".format(*sys.version_info), "name": "math.sqrt",
+            "function": hub.upload(pickle.dumps(math.sqrt)), "items": hub.upload(index + b"".join(items))}
+    assert hub.wait(hub.submit("roots", "python", spec)) == "failed"
 
 
 def add_untrusted_agents(hub):

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -20,7 +21,7 @@ class Hub:
         self.processes = {}
         self.nodes = {}
         options = ["--nodes", 3, "--agents", AGENTS, "--listen", "127.0.0.1:0", "--data", directory / "hub"]
-        started = self.start("dev", "dev", *options)
+        started = self.start("dev", "dev", *options, "--python", sys.executable)
         self.urls, self.key, self.project = started["urls"], started["key"], started["project"]
         self.login_link = started["dashboard"]
         self.admin_key = (directory / "hub" / "n1" / "admin.key").read_text().strip()
