@@ -156,7 +156,8 @@ class Reader:
             # The reader leaves this running in another terminal. Its banner appears when it is ready.
             log = shlex.quote(str(self.scripts / "dev.log"))
             self.run(language, f"{script} --listen 127.0.0.1:0 --allow-unconfined > {log} 2>&1 &")
-            script, shown, directive = f"cat {log}", f"{shown}\nNext: …", "eventually"
+            script = f"cat {log}"
+            self.check(language, script, "Next: …", "eventually")
         expected = int(directive.removeprefix("exit ")) if directive.startswith("exit") else 0
         deadline = time.monotonic() + (DEADLINE_S if directive == "eventually" else 0)
         while True:

@@ -112,7 +112,7 @@ def test_links_lead_to_headings() -> None:
         for path, anchor in LINK.findall(page.read_text()):
             target = page.parent / path if path else page
             if anchor and target.suffix == ".md":
-                headings = re.findall(r"(?m)^#+ (.*)", target.read_text())
+                headings = re.findall(r"(?m)^#+ (.*)", target.read_text()) if target.exists() else []
                 if anchor not in (re.sub(r"[^\w -]", "", each.lower()).replace(" ", "-") for each in headings):
                     broken.append(f"{name(page)}: {path}#{anchor}")
     assert not broken
