@@ -54,7 +54,7 @@ class JobOptions(TypedDict, total=False):
     after : Job, str, or a sequence of them
         Start once these jobs have succeeded.
     verify : str or mapping
-        ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object.
+        ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object. Only for built-in kinds.
     """
 
     name: str
