@@ -25,7 +25,7 @@ pub(crate) fn has_fma() -> bool {
 pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
     let has_commands = config.kinds.is_empty() && !config.commands.projects.is_empty();
-    kinds.extend(crate::executors::TASK_KINDS.into_iter().filter(|_| has_commands).map(String::from));
+    kinds.extend(forge_adapters::TASK_KINDS.into_iter().filter(|_| has_commands).map(String::from));
     kinds.retain(|kind| !FMA_KINDS.contains(&kind.as_str()));
     (!kinds.is_empty()).then_some(kinds)
 }

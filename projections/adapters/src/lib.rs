@@ -86,9 +86,12 @@ pub fn result_format(kind: &str) -> Option<ResultFormat> {
     find(kind).map(|registered| registered.result)
 }
 
-/// Returns whether the shards of a kind are tasks, which run the client's own code.
+/// The kinds whose shards are tasks, which run the client's own code.
+pub const TASK_KINDS: [&str; 2] = [command::KIND, python::KIND];
+
+/// Returns whether a kind is one of the [`TASK_KINDS`].
 pub fn has_tasks(kind: &str) -> bool {
-    [command::KIND, python::KIND].contains(&kind)
+    TASK_KINDS.contains(&kind)
 }
 
 /// Returns the tasks of a job, given its canonical spec and the body of its plan, or `None` if its kind has none.

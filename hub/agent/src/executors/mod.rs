@@ -10,6 +10,7 @@ pub mod python;
 use crate::config::AgentConfig;
 use crate::executor::Executor;
 use crate::runner;
+use forge_adapters::TASK_KINDS;
 use forge_kernels::host::{Host, Stop};
 use std::path::Path;
 
@@ -26,15 +27,13 @@ pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("cat_model", forge_kernels::cat_model::run),
 ];
 
-/// The kinds that run a client's own code. They have no kernel, because their executors belong to one agent.
-pub(crate) const TASK_KINDS: [&str; 2] = [forge_adapters::command::KIND, forge_adapters::python::KIND];
-
 /// Returns the names of the built-in kinds.
 pub fn kinds() -> Vec<&'static str> {
     BUILT_IN.iter().map(|(kind, _)| *kind).chain(TASK_KINDS).collect()
 }
 
-/// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own.
+/// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,
+/// because their executors belong to one agent.
 pub(crate) fn register_tasks(config: &mut AgentConfig) {
     fn add(config: &mut AgentConfig, executor: impl Executor) {
         if config.registry.find(executor.kind(), executor.version()).is_none() {

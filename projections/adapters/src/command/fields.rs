@@ -158,14 +158,15 @@ pub fn describe() -> Kind {
     ];
     fields.extend(limits("How long one task may run, at most `30d`."));
     fields.extend([
-            with_default(
-                "deterministic",
-                Type::Boolean,
-                false,
-                "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
-            ),
-            with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
-log_limit()]);
+        with_default(
+            "deterministic",
+            Type::Boolean,
+            false,
+            "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
+        ),
+        with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
+        log_limit(),
+    ]);
     Kind {
         name: "command",
         summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",
