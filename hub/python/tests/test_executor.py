@@ -22,7 +22,7 @@ def test_executor_behaves_like_the_standard_one(hub: Client) -> None:
         raises, unpicklable = pool.submit(int, "x"), pool.submit(repr, threading.Lock())
     assert [future.result(timeout=0) for future in mixed] == [0, 1, 2, 255]
     assert type(raises.exception()) is ValueError and type(unpicklable.exception()) is InvalidRequestError
-    assert len(hub.jobs(labels={"test": "standard"})) < 50
+    assert 0 < len(hub.jobs(labels={"test": "standard"})) < 50
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(abs, 1)
 
@@ -66,7 +66,9 @@ def test_joblib_streams_values_and_an_exception_cancels_the_rest(hub: Client) ->
         assert list(values) == list(range(30))
         with pytest.raises(ValueError, match="non-negative"):
             joblib.Parallel()(joblib.delayed(time.sleep)(seconds) for seconds in (-1, 3600))
-    wait_until(lambda: all(job.done() for job in hub.jobs(labels={"test": "joblib"})))
+    jobs = hub.jobs(labels={"test": "joblib"})
+    assert jobs, "the backend dropped its options"
+    wait_until(lambda: all(job.done() for job in jobs))
 
 
 def test_grid_search_has_the_local_scores_although_the_leader_is_killed(cluster: Cluster) -> None:
