@@ -39,7 +39,8 @@ _SAME_NODE_CODES = ("rate-limited", "offset-mismatch")
 class Transport:
     """The connections to one cluster. Safe to share between threads, and to use after a fork.
 
-    `check` is called before each retry, and raises if retrying is pointless.
+    `check` is called before each attempt, and raises if the hub is known to have stopped. Its port may by then
+    belong to another user.
     """
 
     def __init__(self, context: Context, check: Callable[[], None] = lambda: None) -> None:
@@ -136,6 +137,7 @@ class Transport:
         while True:
             if self.closed:
                 raise ForgeError("the client is closed", "closed")
+            self._check()
             node = self.url
             try:
                 return attempt(node)
@@ -150,7 +152,6 @@ class Transport:
                 stay = sent and self._answered and (failures == 0 or progress() > reached)
             if self.closed:
                 continue
-            self._check()
             now = time.monotonic()
             if failures == 0 or progress() > reached:
                 failures, since, reached = 0, now, progress()

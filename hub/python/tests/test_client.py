@@ -186,6 +186,19 @@ signal.pause()
             os.kill(child, signal.SIGKILL)
 
 
+def test_nothing_is_sent_to_the_port_of_a_local_hub_that_has_stopped() -> None:
+    with forge_hub.local(slots=1) as hub:
+        child = subprocess.check_output(["pgrep", "-P", str(hub._process._supervisor.pid)])
+        os.kill(int(child), signal.SIGKILL)
+        wait_until(lambda: hub._process._readable(0) and not is_listening(hub.url))
+        with socket.create_server(("127.0.0.1", urlsplit(hub.url).port)) as impostor:
+            with pytest.raises(forge_hub.ForgeError, match="has stopped"):
+                hub.jobs()
+            impostor.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                impostor.accept()
+
+
 def test_local_hub_keeps_results_in_its_data_folder(tmp_path: Path) -> None:
     with forge_hub.local(slots=1, data=tmp_path / "data") as first:
         job = first.monte_carlo("pi", samples=1000)
