@@ -17,7 +17,7 @@ from ._output import Output
 from ._progress import Watch
 from ._tasks import TaskJob
 from ._transport import Transport
-from .errors import CallError, JobError
+from .errors import AuthenticationError, CallError, JobError
 
 T = TypeVar("T")
 
@@ -61,6 +61,8 @@ class PythonJob(TaskJob[T]):
         super().__init__(transport, status)
         self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
         self._known_layout = layout
+        #: Whether the job is known to belong to the project of the API key.
+        self._is_own = layout is not None
         self._output = Output(transport, self.id, not self._is_single) if logs else None
         #: By item, in order of completion: its value, or its exception if it is in `_failed`.
         self._outcomes: dict[int, Any] = {}
@@ -149,8 +151,19 @@ class PythonJob(TaskJob[T]):
             self._known_layout = Layout(status["metadata"].get("items", 0), status["request"]["spec"]["batch_size"])
         return self._known_layout
 
+    def _check_project(self) -> None:
+        """Refuse the pickles of other projects, whose jobs an operator's key can read too."""
+        if self._is_own:
+            return
+        key_id, project = str(self._transport.context.key).split("_")[-2], self._status["project"]
+        if self._transport.json("GET", f"/v1/keys/{key_id}")["project"] != project:
+            detail = f"job {self.id} belongs to another project, and unpickling its values could run any code"
+            raise AuthenticationError(detail, "forbidden", [f"if you trust project {project}, use one of its keys"])
+        self._is_own = True
+
     def _read_page(self, watch: Watch, wait: float) -> None:
         """Add the outcomes of the next finished tasks. After an interruption, the same page is read again."""
+        self._check_project()
         wait = min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic())
         query = {"page_token": self._page_token}
         page = self._transport.request("GET", f"{self._path}/values", query=query, wait=wait, deadline=watch.deadline)

@@ -193,3 +193,14 @@ def test_no_call_changes_a_shared_array_for_another(hub: Client) -> None:
     with pytest.raises(ValueError, match="read-only"):
         hub.map(increment, [large] * 2)
     assert hub.submit(increment, large, large.copy()).result() == 1
+
+
+def test_operator_does_not_unpickle_the_values_of_another_project(hub: forge_hub.LocalClient) -> None:
+    job = hub.submit(abs, -1).wait()
+    assert hub.job(job.id).result() == 1
+    project = hub.request("POST", "/v1/projects", {"name": "operators"})["id"]
+    request = {"project": project, "label": "operator", "scopes": ["jobs:read", "cluster:admin"]}
+    with Client(hub.url, hub.request("POST", "/v1/keys", request)["key"]) as operator:
+        foreign = operator.job(job.id)
+        with pytest.raises(forge_hub.AuthenticationError, match="another project"):
+            foreign.result()
