@@ -22,6 +22,8 @@ T = TypeVar("T")
 #: How much of a failed task's stderr, and how many causes of failure, an exception quotes.
 STDERR_BYTES_MAX = 2000
 CAUSES_MAX = 5
+#: What a terminal would interpret: sequences such as colours, and control characters other than tab and line feed.
+_CONTROL = re.compile(r"\x1b\[[0-?]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 #: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
 _NUMBER = re.compile(r"-?(0|[1-9]\d{0,14})(\.\d+)?([eE][-+]?\d{1,2})?")
 
@@ -146,7 +148,7 @@ class TaskJob(Job[T]):
                 lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
         job = f'hub.job("{self.id}")'
         fixes = [f"`{job}.tasks()` has all results, and `{job}.retry()` runs only the tasks that did not succeed"]
-        return JobFailedError("\n".join(lines), error.code, fixes, self.id)
+        return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0) -> str:

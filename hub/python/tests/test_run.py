@@ -65,6 +65,12 @@ def test_failure_is_explained_and_only_failed_tasks_are_retried(hub: forge_hub.C
     assert job.retry(time_limit="5m", memory="300M").wait().status()["tasks"]["reused"] == 1
 
 
+def test_failure_quotes_stderr_without_terminal_escapes(hub: forge_hub.Client) -> None:
+    with pytest.raises(forge_hub.JobFailedError, match="  red") as raised:
+        hub.run(["sh", "-c", r"printf '\033[31mred\033]52;c;aGk=\007' >&2; exit 1"]).result()
+    assert str(raised.value).replace("\n", "").isprintable()
+
+
 def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
     first = hub.run("seq 1000", log_limit=100)
     job = hub.run("true", after=first, labels={"k": "a=b"}, cpus=2, memory="300M", network=True, retries=1, gpu=0)
