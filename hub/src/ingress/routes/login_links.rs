@@ -3,6 +3,7 @@
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::http::{StatusCode, header};
+use forge_api::key;
 use forge_api::project::LoginLink;
 use forge_event::Timestamp;
 
@@ -16,9 +17,12 @@ const LIFETIME_MS: u64 = 5 * 60_000;
     responses((status = 201, body = LoginLink)), security(("key" = [])))]
 pub async fn create(request: ApiRequest) -> ApiResult {
     let authorization = request.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let (_, key) = authorization.and_then(|text| text.split_once(' ')).expect("the request is authenticated");
+    let (_, text) = authorization.and_then(|text| text.split_once(' ')).expect("the request is authenticated");
+    let presented = key::parse(text.trim()).expect("the request is authenticated");
+    // A key is valid under any label, so one spelling is needed for the limit on its links to hold.
+    let canonical = key::compose("link", presented.id, &presented.secret);
     let clock = request.hub().clock();
     let expires_at = Timestamp(clock.now().0 + LIFETIME_MS);
-    let path = request.rest.login_links.add(clock.random(), key.trim(), Some(expires_at));
+    let path = request.rest.login_links.add(clock.random(), &canonical, Some(expires_at));
     Ok(response::json(StatusCode::CREATED, &LoginLink { path, expires_at: expires_at.to_string() }))
 }
