@@ -37,7 +37,7 @@ pub fn add(cases: &mut Cases) {
         ],
     );
     let smuggled =
-        ["--index-url=x", "numpy --pre", "numpy\n-e .", "./numpy", "x @ https://example.com/x", "x-1.0.tar.gz"];
+        ["--find-links=x", "numpy --pre", "numpy\n-e .", "./numpy", "x @ https://example.com/x", "x-1.0.tar.gz"];
     of.fields("not a requirement", smuggled.map(|text| ("/packages", json!([text]), "/0", "out-of-range")));
     of.shard_cells(2, "not-applicable");
     of.accepted("extras, versions and markers", "/packages", json!(["dask[array]>=2024.1; python_version >= '3.10'"]));
