@@ -1,13 +1,16 @@
-"""Pickles a job's function and items. A large argument becomes an *object*, which travels once."""
+"""Pickles functions and items, and loads values. A large argument becomes an *object*, which travels once."""
 
 from __future__ import annotations
 
 import copy
+import io
 import itertools
 import pickle
+import re
 import struct
 import sys
 import types
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -31,6 +34,11 @@ _CONTAINERS = frozenset({list, tuple, dict, set, frozenset})
 #: The assumed size of a container's element.
 _ELEMENT_BYTES = 16
 _PLAIN_MODULES = frozenset({"builtins", "datetime", "numpy"})
+#: The function of cloudpickle that sets the attributes of a class that was pickled by value.
+_FILL_CLASS = "_class_setstate"
+_HAS_CLASS = re.compile(_FILL_CLASS.encode())
+
+_sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 class Packer:
@@ -132,6 +140,21 @@ def index(pickles: Sequence[bytes]) -> bytes:
     return struct.pack(f"<{len(pickles) + 2}Q", len(pickles), 0, *itertools.accumulate(map(len, pickles)))
 
 
+def load(pickled: bytes | memoryview) -> Any:
+    """Unpickle what a call returned or raised."""
+    return _Unpickler(io.BytesIO(pickled)).load() if _HAS_CLASS.search(pickled) else pickle.loads(pickled)
+
+
+class _Unpickler(pickle.Unpickler):
+    """Leaves the caller's classes alone, whose methods cloudpickle would replace by copies with stale globals."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if name == _FILL_CLASS:
+            return lambda kind, state: kind if kind in _sent_classes else found(kind, state)
+        return found
+
+
 @dataclass
 class _Reference:
     digest: str
@@ -175,6 +198,8 @@ class _Pickler(RecordingPickler):
         return str(value.digest) if kind is _Reference else None
 
     def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, type):
+            _sent_classes.add(obj)
         if type(obj) is types.CodeType:
             # cloudpickle replaces the file name, without which a remote traceback says little.
             rebuild, fields = self.dispatch_table[types.CodeType](obj)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar, cast
 
+from . import _pickling
 from ._output import Output
 from ._progress import Watch
 from ._tasks import TaskJob
@@ -238,7 +239,7 @@ class PythonJob(TaskJob[T]):
                 offset += _RECORD.size + size
                 contents = records[offset - size : offset]
                 if status == _RETURNED:
-                    self._outcomes[item] = pickle.loads(contents)
+                    self._outcomes[item] = _pickling.load(contents)
                 elif status == _RAISED:
                     type_name, message, traceback, pickled = pickle.loads(contents)
                     tracebacks.append(traceback)
@@ -262,7 +263,7 @@ class PythonJob(TaskJob[T]):
         error.type_name, error.message, error.traceback = type_name, message, traceback
         with contextlib.suppress(Exception):
             # A remote `SystemExit` or `KeyboardInterrupt` must not end this process.
-            if pickled is not None and isinstance(original := pickle.loads(pickled), Exception):
+            if pickled is not None and isinstance(original := _pickling.load(pickled), Exception):
                 # A frozen dataclass refuses plain assignment.
                 BaseException.__setattr__(original, "__cause__", error)
                 return original

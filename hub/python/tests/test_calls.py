@@ -204,3 +204,24 @@ def test_operator_does_not_unpickle_the_values_of_another_project(hub: forge_hub
         foreign = operator.job(job.id)
         with pytest.raises(forge_hub.AuthenticationError, match="another project"):
             foreign.result()
+
+
+def test_returned_instance_leaves_its_class_unchanged(hub: Client) -> None:
+    rate = 1
+
+    class ModelError(Exception):
+        def rate(self) -> int:
+            return rate
+
+    def fail() -> None:
+        raise ModelError
+
+    def define() -> Any:
+        return type("Remote", (), {"answer": 42})()
+
+    assert type(hub.submit(ModelError).result()) is ModelError
+    with pytest.raises(ModelError):
+        hub.submit(fail).result()
+    rate = 2
+    assert ModelError().rate() == hub.submit(ModelError().rate).result() == 2
+    assert hub.submit(define).result().answer == 42
