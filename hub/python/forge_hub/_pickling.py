@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import io
 import itertools
 import pickle
@@ -38,6 +39,7 @@ _PLAIN_MODULES = frozenset({"builtins", "datetime", "numpy"})
 _FILL_CLASS = "_class_setstate"
 _HAS_CLASS = re.compile(_FILL_CLASS.encode())
 
+_CachedFunction = type(functools.cache(abs))
 _sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
@@ -200,6 +202,9 @@ class _Pickler(RecordingPickler):
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, type):
             _sent_classes.add(obj)
+        if type(obj) is _CachedFunction and (obj.__module__ == "__main__" or "<locals>" in obj.__qualname__):
+            # It would be pickled as a name, which a worker cannot look up.
+            return functools.lru_cache(**obj.cache_parameters()), (obj.__wrapped__,)
         if type(obj) is types.CodeType:
             # cloudpickle replaces the file name, without which a remote traceback says little.
             rebuild, fields = self.dispatch_table[types.CodeType](obj)

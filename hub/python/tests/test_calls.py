@@ -225,3 +225,12 @@ def test_returned_instance_leaves_its_class_unchanged(hub: Client) -> None:
     rate = 2
     assert ModelError().rate() == hub.submit(ModelError().rate).result() == 2
     assert hub.submit(define).result().answer == 42
+
+
+def test_cached_function_travels_by_value(hub: Client) -> None:
+    @functools.lru_cache(maxsize=500)
+    def fibonacci(n: int) -> int:
+        return n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
+
+    assert hub.map(fibonacci, [10, 80]) == [55, fibonacci(80)]
+    assert hub.submit(lambda: fibonacci.cache_info().maxsize).result() == 500
