@@ -170,7 +170,7 @@ def pickle_function(packer: _pickling.Packer, function: Any) -> bytes:
 
 def unpicklable(what: str, cause: Exception) -> InvalidRequestError:
     """Return the exception for something that cannot be sent."""
-    fix = "create files, locks and connections inside the function"
+    fix = "create generators, files, locks and connections inside the function"
     error = InvalidRequestError(f"{what} cannot be pickled: {cause}", "unpicklable", [fix])
     error.__cause__ = cause
     return error

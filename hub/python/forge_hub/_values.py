@@ -38,6 +38,11 @@ _FIXES = {
     "out_of_memory": "raise `memory=`, or set `max_memory=` to retry with more",
     "out_of_disk": "raise `disk=`",
 }
+#: For code that works in the caller's process but not on a worker, by a pattern of the exception.
+_EXCEPTION_FIXES = {
+    "^FileNotFoundError": "a call cannot see your files; read them first, and pass their contents",
+    "^ValueError: .*read-only": "a large array that several calls share is read-only; use `.copy()` in the function",
+}
 
 
 class Layout(NamedTuple):
@@ -141,6 +146,15 @@ class PythonJob(TaskJob[T]):
         """Delete a finished job from the hub, with its values."""
         self.status()
         super().delete()
+
+    def _error(self) -> JobError:
+        error = super()._error()
+        if error.code == "quota-exceeded":
+            if (calls := self._layout().batch_size) > 1:
+                error.fixes.append(f"each task makes {calls} calls, and reserves the price of all their time limits")
+            retry = f'`hub.job("{self.id}").retry(time_limit="1m")`'
+            error.fixes.append(f"pass a realistic `time_limit=` for one call, or continue this job as in {retry}")
+        return error
 
     def _completed_since(self, position: int) -> list[int]:
         return list(itertools.islice(reversed(self._outcomes), len(self._outcomes) - position))[::-1]
@@ -261,6 +275,7 @@ class PythonJob(TaskJob[T]):
         traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
         error = self._call_error(item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
         error.type_name, error.message, error.traceback = type_name, message, traceback
+        error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
         with contextlib.suppress(Exception):
             # A remote `SystemExit` or `KeyboardInterrupt` must not end this process.
             if pickled is not None and isinstance(original := _pickling.load(pickled), Exception):

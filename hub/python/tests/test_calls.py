@@ -234,3 +234,12 @@ def test_cached_function_travels_by_value(hub: Client) -> None:
 
     assert hub.map(fibonacci, [10, 80]) == [55, fibonacci(80)]
     assert hub.submit(lambda: fibonacci.cache_info().maxsize).result() == 500
+
+
+def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
+    with pytest.raises(FileNotFoundError) as missing:
+        hub.submit(open, "table.csv").result()
+    assert "cannot see your files" in str(missing.value.__cause__)
+    with pytest.raises(JobFailedError, match=r"(?s)makes 2 calls.*retry\(time_limit=") as poor:
+        hub.map(abs, [-1, -2, -3], batch_size=2, max_credits=5)
+    assert hub.job(poor.value.job_id).retry(time_limit="1m").result() == [1, 2, 3]
