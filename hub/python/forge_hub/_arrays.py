@@ -30,6 +30,9 @@ def npy(value: Any, field: str) -> list[Buffer]:
     if isinstance(value, numpy.ma.MaskedArray):
         value = numpy.where(numpy.ma.getmaskarray(value), numpy.nan, value.data)
     array = numpy.asarray(value, order="C")
+    if array.dtype == object and is_a(value, "pandas", "DataFrame") and all(t.kind in "fiub" for t in value.dtypes):
+        # The columns are nullable, or some are Boolean, as those of `get_dummies` are.
+        array = numpy.asarray(value.astype("f8"), order="C")
     if array.dtype.kind not in "fiub":
         detail = f"`{field}` must be an array of real numbers, but this {type(value).__name__} has dtype {array.dtype}"
         raise InvalidRequestError(detail, "invalid-request", ["convert it to a dense array of floats"])

@@ -112,6 +112,11 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
     if ranks not in operations:
         fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
         raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid-request", [fix])
+    left, right = getattr(a, "shape", None), getattr(b, "shape", None)
+    if left and right and left[-1] != right[-2:][0]:
+        # The hub would refer to `transA` and `transB`, which this method lacks.
+        detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
+        raise InvalidRequestError(detail, "invalid-request")
     _options.convert(fields, _options.JOB_OPTIONS)
     label = _arrays.product_labels(a, b)
     job = BuiltinJob[Any](transport, submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))

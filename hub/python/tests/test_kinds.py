@@ -73,6 +73,13 @@ def test_product_keeps_labels_and_rejects_misaligned_ones(hub: forge_hub.Client)
             hub.matmul(*operands)
 
 
+def test_product_accepts_mixed_columns_and_names_mismatched_shapes(hub: forge_hub.Client) -> None:
+    frame = pd.DataFrame({"x": [0.5, 2], "dummy": [True, False], "count": pd.array([3, 4], "Int64")})
+    np.testing.assert_array_equal(hub.matmul(frame, np.ones(3)).result(), [4.5, 6])
+    with pytest.raises(forge_hub.InvalidRequestError, match=r"shapes \(2, 3\) and \(2, 3\)"):
+        hub.matmul(frame, frame.to_numpy(float))
+
+
 def test_output_of_one_job_is_the_input_of_the_next(hub: forge_hub.Client) -> None:
     a = np.array([[2.0, 0], [1, 3]])
     gram = hub.matmul(a, a.T).wait()
