@@ -96,14 +96,16 @@ async fn blobs_are_shared_between_nodes(cluster: &LocalCluster, store: &S3Server
 }
 
 async fn uploads_resume_and_corrupt_bytes_are_discarded(store: &S3Server, client: &Client) {
-    let before = store.keys().await;
+    // The nodes write other objects whenever they like.
+    let blobs = async || Vec::from_iter(store.keys().await.into_iter().filter(|key| key.contains("/blob/")));
+    let before = blobs().await;
     let blob = bytes(300_000, 3);
     let path = path_of(&blob);
     let wrong = client.try_send(Method::PUT, &path, &[], Some(bytes(300_000, 4))).await.expect("a response");
     assert_eq!(wrong.is(422).problem(), "digest-mismatch");
-    assert_eq!(store.keys().await, before);
+    assert_eq!(blobs().await, before);
     client.put_partially(&path, blob[..100_000].to_vec()).await;
-    assert_eq!(store.keys().await, before, "a partial upload must not reach the store");
+    assert_eq!(blobs().await, before, "a partial upload must not reach the store");
     until("the upload resumes", async || {
         let headers = [("upload-offset", "100000")];
         let rest = client.try_send(Method::PUT, &path, &headers, Some(blob[100_000..].to_vec())).await;
@@ -112,7 +114,7 @@ async fn uploads_resume_and_corrupt_bytes_are_discarded(store: &S3Server, client
         (rest.status != 429).then(|| rest.is(201))
     })
     .await;
-    assert_eq!(store.keys().await.len(), before.len() + 1);
+    assert_eq!(blobs().await.len(), before.len() + 1);
     assert_eq!(client.get(&path).await.is(200).bytes, blob);
 }
 
