@@ -93,8 +93,11 @@ impl Panels {
     }
 }
 
+/// The elements that were read along with the header, and then the rest.
+type Elements<R> = Chain<Cursor<Vec<u8>>, R>;
+
 /// Reads the header of a `.npy` file, and returns it with a reader of the elements.
-pub(crate) fn open<R: Read>(array: &OutputFile, mut npy: R) -> Result<(Header, Chain<Cursor<Vec<u8>>, R>), String> {
+pub(crate) fn open<R: Read>(array: &OutputFile, mut npy: R) -> Result<(Header, Elements<R>), String> {
     let mut start = Vec::new();
     let read = npy.by_ref().take(Header::SPAN_BYTES_MAX).read_to_end(&mut start);
     read.map_err(|error| format!("failed to read array `{}`: {error}", array.name))?;

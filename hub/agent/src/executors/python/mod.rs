@@ -29,7 +29,7 @@ use warm::{Purpose, Warm};
 /// Maximum number of cached specs. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
 /// The part of a task's value that is kept free for the records of calls that fail.
-const FAILURES_BYTES_MAX: u64 = BATCH_SIZE_MAX as u64 * 512;
+const FAILURES_BYTES_MAX: u64 = BATCH_SIZE_MAX * 512;
 
 /// Runs the Python calls of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]

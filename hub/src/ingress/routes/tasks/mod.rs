@@ -189,5 +189,5 @@ async fn read(request: &ApiRequest, view: &View, job: (JobId, ProjectId), slice:
     let size = size.ok_or_else(|| Problem::new(Code::NotFound, format!("the files of job {job} have been deleted")))?;
     // Only a whole blob is verified as it is sent.
     let part = (bytes < size).then_some((offset, offset + bytes - 1));
-    Ok(request.rest.blobs.read(digest, part, size).await.map_err(blob_error)?)
+    request.rest.blobs.read(digest, part, size).await.map_err(blob_error)
 }
