@@ -261,6 +261,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
     } else {
         output::err(&format!(" node {}  REST {}  agents {}/udp", node.hub.node(), node.url(), node.listen.agents));
     }
+    let mut is_removed = false;
     tokio::select! { biased;
         fault = node.fatal() => {
             storage_failed(&fault.to_string(), &node.recovery_advice()).print(output);
@@ -272,6 +273,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
         }
         () = shutdown => tracing::info!("shutting down; send the signal again to exit immediately"),
         () = node.removed() => {
+            is_removed = true;
             let id = node.hub.node();
             output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
         }
@@ -279,7 +281,8 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
     }
     let again = signal::shutdown().context("installing signal handlers")?;
     tokio::select! { biased;
-        () = again => exit_now(INTERRUPTED),
+        // For a node that is stopping by itself, this would be the first signal.
+        () = again, if !is_removed => exit_now(INTERRUPTED),
         () = node.drain() => tracing::info!("stopped"),
     }
     Ok(0)
