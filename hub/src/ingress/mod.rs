@@ -65,10 +65,25 @@ pub enum ServeError {
 /// Serves REST until `shutdown` is cancelled. Event streams then end with `bye`, and in-flight requests get 5 seconds
 /// to finish.
 ///
+/// The routes are built before this returns, so a node that reports that it is ready responds without delay.
+///
 /// # Errors
 /// Fails if TLS is disabled on a non-loopback address, or if the listener fails.
-pub async fn serve(
+pub fn serve(
     services: Services,
+    listener: TcpListener,
+    tls: Option<RestTls>,
+    limits: RestLimits,
+    shutdown: CancellationToken,
+) -> impl Future<Output = Result<(), ServeError>> {
+    let (routes, description) = routes::routes().split_for_parts();
+    let description = routes::docs::description(&description);
+    let state = RestState::new(services, limits, shutdown.clone(), &description);
+    serve_router(router(routes, &description, state), listener, tls, limits, shutdown)
+}
+
+async fn serve_router(
+    router: Router,
     listener: TcpListener,
     tls: Option<RestTls>,
     limits: RestLimits,
@@ -79,10 +94,7 @@ pub async fn serve(
         return Err(ServeError::PlainBeyondLoopback { address });
     }
     let broken = |source| ServeError::Io { address, source };
-    let (routes, description) = routes::routes().split_for_parts();
-    let description = routes::docs::description(&description);
-    let state = RestState::new(services, limits, shutdown.clone(), &description);
-    let app = router(routes, &description, state).into_make_service();
+    let app = router.into_make_service();
     let connections = Connections::new(limits);
     let sweeper = tokio::spawn(connections.clone().sweep(shutdown.clone()));
     let handle = axum_server::Handle::new();

@@ -464,8 +464,9 @@ fn serve_rest(
     let listener = TcpListener::bind(address).map_err(bad)?;
     listener.set_nonblocking(true).map_err(bad)?;
     let bound = listener.local_addr().map_err(bad)?;
+    let serving = ingress::serve(services, listener, tls, limits, shutdown);
     tasks.spawn(async move {
-        if let Err(error) = ingress::serve(services, listener, tls, limits, shutdown).await {
+        if let Err(error) = serving.await {
             error!(%error, "REST server failed");
         }
     });
