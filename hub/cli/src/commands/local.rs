@@ -277,6 +277,8 @@ pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
 
 const INITIALIZED: &[Column<hub::Initialized>] =
     &[field!("node", node), field!("cluster", cluster), field!("admin key", admin_key), field!("ca", ca)];
+/// A node that joins creates neither a cluster nor a key.
+const JOINED: &[Column<hub::Initialized>] = &[field!("node", node), field!("ca", ca)];
 
 /// The output of `forge hub key`.
 #[derive(Serialize)]
@@ -319,7 +321,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
         HubVerb::Init { data, cluster_name, join, flags } => {
             let node =
                 block(hub::init(&data, &cluster_name, join.as_deref(), flags.settings()))?.map_err(init_failure)?;
-            output::object(global.output, &node, INITIALIZED);
+            output::object(global.output, &node, if join.is_some() { JOINED } else { INITIALIZED });
             let mut next = vec![run_command(&data)];
             if join.is_none() {
                 next.extend(["then, in another terminal:".into(), add_context(&data, &cluster_name)?]);
