@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints, type-checks and tests the Python package from the source tree. Requires Python (see tests/python). FORGE is the
-# binary to test (default: target/debug/forge), and FORGE_FULL=1 adds the slow tests. Arguments are passed to pytest.
+# binary to test (default: target/debug/forge). Arguments are passed to pytest.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 FORGE=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")

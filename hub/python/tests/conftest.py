@@ -43,12 +43,3 @@ def cluster() -> Iterator[Cluster]:
             yield started
         finally:
             started.stop()
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "full: a slow test, which runs only with FORGE_FULL=1")
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("full") and os.environ.get("FORGE_FULL") != "1":
-        pytest.skip("set FORGE_FULL=1 to run slow tests")

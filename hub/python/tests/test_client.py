@@ -126,7 +126,6 @@ def test_progress_bar_appears_only_when_wanted(hub: forge_hub.LocalClient, capsy
     assert "3/3" in capsys.readouterr().err
 
 
-@pytest.mark.full
 def test_notebook_gets_a_progress_bar_and_html(hub: forge_hub.LocalClient) -> None:
     nbclient, nbformat = pytest.importorskip("nbclient"), pytest.importorskip("nbformat")
     code = f"import forge_hub\nforge_hub.Client({hub.url!r}, {hub.key!r}).monte_carlo('pi').result(progress=True)"

@@ -142,10 +142,9 @@ def test_thread_variables_equal_the_cores(hub: Client, cores: int) -> None:
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="requires the kernel's I/O accounting")
-@pytest.mark.parametrize(
-    ("size", "tasks"), [(20_000_000, 100), pytest.param(200_000_000, 1000, marks=pytest.mark.full)]
-)
-def test_large_argument_reaches_each_agent_once(fleet: Fleet, size: int, tasks: int) -> None:
+def test_large_argument_reaches_each_agent_once(fleet: Fleet) -> None:
+    size, tasks = 200_000_000, 1000
+
     def written(region: str) -> int:
         return int(Path(f"/proc/{fleet.agents[region].pid}/io").read_text().split("wchar:")[1].split()[0])
 

@@ -20,7 +20,6 @@ from forge_hub import _program
 ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "hub/docs"
 PAGES = [ROOT / "README.md", ROOT / "hub/python/README.md", *sorted(MANUAL.rglob("*.md"))]
-SLOW = re.compile(r"guides/|three-machines")
 LINK = re.compile(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)")
 
 
@@ -49,14 +48,7 @@ def reader(tmp_path: Path, environment: dict[str, str]) -> Iterator[Reader]:
     reader.close()
 
 
-@pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, id=name(page), marks=[pytest.mark.full] if SLOW.search(name(page)) else [])
-        for page in PAGES
-        if any(block.runs for block in blocks(page.read_text()))
-    ],
-)
+@pytest.mark.parametrize("page", [page for page in PAGES if any(b.runs for b in blocks(page.read_text()))], ids=name)
 def test_page_works_as_written(page: Path, reader: Reader) -> None:
     # Pages with fixed ports get loopback addresses that no other test run has.
     network = f"127.{1 + os.getpid() // 256 % 250}.{os.getpid() % 256}"
@@ -89,7 +81,6 @@ def test_example_notebook_runs(tmp_path: Path, environment: dict[str, str]) -> N
     assert {"image/png", "text/html"} <= shown
 
 
-@pytest.mark.full
 def test_commands_with_placeholders_parse(environment: dict[str, str]) -> None:
     """`sh` blocks cannot be run, but `--help` at the end of a command makes `forge` parse what comes before it."""
     rejected = []
