@@ -41,8 +41,7 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
 
     Its error is raised, and its warnings are passed on.
     """
-    if transport.closed:
-        raise errors.ForgeError("the client is closed", "closed")
+    transport.check_open()
     context = transport.context
     urls = ",".join(dict.fromkeys((transport.url, *transport.urls)))
     # Other users can read a process's arguments, but not its environment.

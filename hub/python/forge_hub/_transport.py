@@ -71,6 +71,12 @@ class Transport:
         for pool in list(self._pools.values()):
             pool.close()
 
+    def check_open(self) -> None:
+        """Raise if nothing may be sent any more, because the client is closed or its hub has stopped."""
+        if self.closed:
+            raise ForgeError("the client is closed", "closed")
+        self._check()
+
     def json(
         self,
         method: str,
@@ -135,9 +141,7 @@ class Transport:
         """
         failures, since, reached, unknown = 0, 0.0, progress(), False
         while True:
-            if self.closed:
-                raise ForgeError("the client is closed", "closed")
-            self._check()
+            self.check_open()
             node = self.url
             try:
                 return attempt(node)

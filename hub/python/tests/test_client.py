@@ -191,8 +191,9 @@ def test_nothing_is_sent_to_the_port_of_a_local_hub_that_has_stopped() -> None:
         os.kill(int(child), signal.SIGKILL)
         wait_until(lambda: hub._process._readable(0) and not is_listening(hub.url))
         with socket.create_server(("127.0.0.1", urlsplit(hub.url).port)) as impostor:
-            with pytest.raises(forge_hub.ForgeError, match="has stopped"):
-                hub.jobs()
+            for call in (hub.jobs, lambda: hub.run("true")):
+                with pytest.raises(forge_hub.ForgeError, match="has stopped"):
+                    call()
             impostor.setblocking(False)
             with pytest.raises(BlockingIOError):
                 impostor.accept()
