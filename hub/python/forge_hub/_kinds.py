@@ -63,7 +63,9 @@ def submit(transport: Transport, kind: str, fields: Mapping[str, Any], dim: Hash
     if "shard_cells" in spec:
         body["shard_cells"] = spec.pop("shard_cells")
     if kind == "monte_carlo" and "params" in spec:
-        spec = spec["params"] = dict(spec["params"])
+        # Its files are among the model's parameters, which may be the caller's own dictionary.
+        spec["params"] = dict(spec["params"])
+        spec = spec["params"]
     for name in _FILE_FIELDS.get(kind, ()):
         if name in spec and not (name in _INLINE_FIELDS and isinstance(spec[name], (list, tuple))):
             spec[name] = _upload(transport, kind, name, spec[name], dim)

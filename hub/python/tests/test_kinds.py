@@ -47,6 +47,17 @@ def test_portfolio_takes_arrays_and_has_quantiles(hub: forge_hub.Client) -> None
     assert "p5" in returns._repr_html_()
 
 
+def test_model_takes_files_and_arrays_that_exceed_a_request(hub: forge_hub.Client, tmp_path: Path) -> None:
+    column = np.random.default_rng(0).normal(3, 1, 100_000)
+    np.save(tmp_path / "column.npy", column)
+    for source in (column, tmp_path / "column.npy"):
+        mean = hub.monte_carlo("bootstrap", column=source, samples=1000).result()
+        assert float(mean) == pytest.approx(column.mean(), abs=0.003)
+    covariance, weights = np.cov(column.reshape(250, 400)), np.full(250, 1 / 250)
+    returns = hub.monte_carlo("portfolio_var", weights=weights, covariance=covariance, samples=5000).result()
+    assert returns.stderr == pytest.approx(math.sqrt(weights @ covariance @ weights / 5000), rel=0.05)
+
+
 def test_infinite_result_is_exact_and_warns(hub: forge_hub.Client) -> None:
     with pytest.warns(forge_hub.ForgeWarning) as warned:
         assert hub.monte_carlo("expr", expression="1 / (u0 - u0)", samples=1000).result().mean == math.inf
