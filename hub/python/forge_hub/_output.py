@@ -1,13 +1,13 @@
-"""Shows what the calls of a job print, while they run."""
+"""Reads the logs of tasks, and shows what the calls of a job print while they run."""
 
 from __future__ import annotations
 
 import base64
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TextIO
+from typing import Any, TextIO
 
 from ._transport import Transport
 
@@ -19,6 +19,20 @@ FOLLOWED_MAX = 32
 REQUESTS_AT_ONCE_MAX = 8
 
 Write = Callable[[str, TextIO], None]
+
+
+def log_chunks(
+    transport: Transport, path: str, stream: str, offset: int, attempt: int | None = None, deadline: float | None = None
+) -> Iterator[dict[str, Any]]:
+    """Yield the chunks of the log at a REST path, from `offset` to its current end, with their ``data`` as bytes."""
+    while True:
+        query = {"stream": stream, "offset": offset, "attempt": attempt}
+        chunk = transport.json("GET", path, query=query, deadline=deadline)
+        chunk["data"] = base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
+        yield chunk
+        offset, attempt = chunk["next_offset"], chunk["attempt"]
+        if offset >= chunk["written_bytes"] or not (chunk["data"] or chunk["omitted_bytes"]):
+            return
 
 
 @dataclass
@@ -99,17 +113,14 @@ class Output:
 
     def _read_stream(self, stream: _Stream, deadline: float | None) -> None:
         path = f"/v1/jobs/{self._job_id}/tasks/{stream.task}/log"
-        while True:
-            query = {"stream": stream.name, "offset": stream.offset, "attempt": stream.attempt}
-            chunk = self._transport.json("GET", path, query=query, deadline=deadline)
-            data = base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
+        for chunk in log_chunks(self._transport, path, stream.name, stream.offset, stream.attempt, deadline):
             if chunk["restarted"]:
                 stream.pending = b""
             if not chunk["omitted_bytes"]:
-                stream.pending += data[: STREAM_BYTES_MAX - chunk["offset"]]
+                stream.pending += chunk["data"][: STREAM_BYTES_MAX - chunk["offset"]]
             stream.offset, stream.attempt = chunk["next_offset"], chunk["attempt"]
             stream.is_truncated = chunk["omitted_bytes"] > 0 or stream.offset > STREAM_BYTES_MAX
-            if stream.is_truncated or not data or stream.offset >= chunk["written_bytes"]:
+            if stream.is_truncated:
                 return
 
     def _show(self, stream: _Stream, text: bytes, write: Write) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ from urllib.parse import quote
 
 from . import _blobs, _display
 from ._job import Job
+from ._output import log_chunks
 from ._transport import Transport
 from .errors import JobError, JobFailedError
 
@@ -152,14 +152,11 @@ class TaskJob(Job[T]):
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0) -> str:
-    text, attempt = bytearray(), None
-    while True:
-        chunk = transport.json("GET", path, query={"stream": stream, "offset": offset, "attempt": attempt})
+    text = bytearray()
+    for chunk in log_chunks(transport, path, stream, offset):
         if chunk["restarted"]:
             text.clear()
         if chunk["omitted_bytes"]:
             text += f"\n[{chunk['omitted_bytes']:,} bytes omitted]\n".encode()
-        text += base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
-        offset, attempt = chunk["next_offset"], chunk["attempt"]
-        if offset >= chunk["written_bytes"] or not (chunk["data"] or chunk["omitted_bytes"]):
-            return text.decode(errors="replace")
+        text += chunk["data"]
+    return text.decode(errors="replace")
