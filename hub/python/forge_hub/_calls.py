@@ -1,4 +1,4 @@
-"""Turns calls of Python functions into jobs of the kind `python`."""
+"""Submits calls of Python functions as jobs of the kind `python`."""
 
 from __future__ import annotations
 

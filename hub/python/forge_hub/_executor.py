@@ -24,9 +24,9 @@ T = TypeVar("T")
 #: Calls are sent once none has been submitted for this long, or once the first has waited for the maximum.
 LINGER_SECONDS = 0.001
 LINGER_SECONDS_MAX = 1.0
-#: The threads that wait for jobs. If there are more jobs, they take turns with short waits.
+#: The threads that wait for jobs. If there are more jobs, they are polled round robin, with a short timeout.
 READERS_MAX = 16
-TURN_SECONDS = 0.1
+ROUND_ROBIN_SECONDS = 0.1
 
 
 @dataclass
@@ -154,7 +154,7 @@ class Executor(concurrent.futures.Executor):
                     self._lock.notify_all()
                     return
                 sent = self._unread.popleft()
-                wait = TURN_SECONDS if self._unread else REFRESH_SECONDS
+                wait = ROUND_ROBIN_SECONDS if self._unread else REFRESH_SECONDS
             try:
                 if _read(sent, wait):
                     with self._lock:

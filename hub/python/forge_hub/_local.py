@@ -177,7 +177,7 @@ def local(
     """Start a hub on this machine, and return a client for it.
 
     The hub stops when the client is closed or this process ends. Functions run in this interpreter's environment, and
-    each task may use its cores' share of the memory. Tasks are sandboxed as far as the machine allows.
+    each task may use its cores' share of the memory. Tasks run in the best sandbox that is available.
 
     Parameters
     ----------

@@ -96,7 +96,7 @@ class Output:
         return task in self._admitted
 
     def _read(self, tasks: Sequence[int], deadline: float | None) -> list[_Stream]:
-        """Read on in the streams of these tasks, and return those that were not truncated before."""
+        """Continue reading the streams of these tasks, and return those that were not truncated before."""
         for task in tasks:
             self._streams.setdefault(task, [_Stream(task, "stdout"), _Stream(task, "stderr")])
         streams = [stream for task in tasks for stream in self._streams[task] if not stream.is_truncated]

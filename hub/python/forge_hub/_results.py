@@ -205,7 +205,7 @@ def _video(transport: Transport, document: Document) -> Video:
     return Video(document["container"], width, height, document["frames"], size, document, transport)
 
 
-#: For each built-in kind, what turns its result document into a Python object.
+#: For each built-in kind, the function that decodes its result document.
 DECODERS: dict[str, Callable[[Transport, Document], Any]] = {
     "monte_carlo": _estimate,
     "blas": lambda transport, document: _array(transport, document["C"]),
