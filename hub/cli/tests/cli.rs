@@ -111,6 +111,12 @@ impl Home {
         self.start_with_log(arguments, Stdio::null())
     }
 
+    /// Spawns `forge dev` on free ports. Its first line says that it is ready.
+    fn start_dev(&self, agent_count: u32) -> Running {
+        let (agents, data) = (agent_count.to_string(), self.path("dev"));
+        self.start(&["dev", "--agents", &agents, "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"])
+    }
+
     fn start_with_log(&self, arguments: &[&str], log: Stdio) -> Running {
         let child = self.command(arguments).stdout(Stdio::piped()).stderr(log).spawn();
         let mut child = child.expect("the process starts");
@@ -472,8 +478,7 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
 #[test]
 fn files_keep_their_names() {
     let home = Home::new();
-    let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start_dev(1);
     dev.line();
     let header = forge_adapters::npy::Header::c_order(forge_adapters::npy::Dtype::F64, &[1, 1]).encode();
     // The second upload sends only the name.

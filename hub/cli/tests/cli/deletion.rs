@@ -14,8 +14,7 @@ fn replacing_a_context_is_reported() {
 #[test]
 fn deleting_inputs_includes_the_files_in_a_manifest() {
     let home = Home::new();
-    let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start_dev(0);
     dev.line();
     let put = |name: &str, contents: &[u8]| {
         std::fs::write(home.path(name), contents).expect("a file");

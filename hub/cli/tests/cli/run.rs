@@ -24,8 +24,7 @@ fn start(files: &[(&str, &str)]) -> (Home, Running) {
     for (name, contents) in files {
         fs::write(home.path(&format!("project/{name}")), contents).expect("a file");
     }
-    let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start_dev(1);
     dev.line();
     (home, dev)
 }

@@ -5,8 +5,7 @@ use forge_adapters::npy::{Dtype, Header};
 
 fn start() -> (Home, Running) {
     let home = Home::new();
-    let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start_dev(1);
     dev.line();
     (home, dev)
 }

@@ -26,8 +26,7 @@ fn help_of_a_kind_lists_its_fields_without_a_hub() {
 #[test]
 fn failure_is_stated_once_with_a_fix_and_the_dashboard_link_logs_in_once() {
     let home = Home::new();
-    let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start_dev(1);
     let key = dev.line()["key"].as_str().expect("a dev hub has a key").to_owned();
     let last = || home.run(&["job", "show", "last", "-o", "id"]).with(0).stdout.trim().to_owned();
 
