@@ -77,6 +77,11 @@ fn violations(sources: &[Source], root: &str) -> Vec<Violation> {
 }
 
 #[test]
+fn cli_modules_are_acyclic() {
+    assert_none(violations(&TREE.sources, "hub/cli/src/"));
+}
+
+#[test]
 fn hub_modules_are_acyclic() {
     assert_none(violations(&TREE.sources, "hub/src/"));
 }

@@ -2,39 +2,25 @@
 
 #![warn(clippy::print_stdout, clippy::print_stderr, reason = "use `output`, which escapes control characters")]
 
-mod args;
-mod blob_transfer;
-mod body;
-mod client;
+mod arguments;
 mod commands;
-mod contexts;
-mod corrections;
-mod each;
-mod fail;
-mod failed_attempts;
-mod help;
-mod idempotency;
-mod ids;
-mod journal;
-mod kind_help;
+mod jobs;
 mod local;
-mod logging;
-mod output;
-mod results;
-mod spec_arguments;
-mod stdio;
+mod session;
+mod submission;
+mod terminal;
 #[cfg(test)]
 mod tests;
-mod time;
-mod top;
-mod wait_all;
-mod watch;
 
-use args::{Cli, Command};
+use arguments::{kind_help, spec_arguments};
 use clap::{FromArgMatches, Parser};
+use commands::args::{Cli, Command};
+use commands::help;
 use commands::job::Verb;
 use commands::local::{AgentVerb, HubVerb};
+use session::contexts;
 use std::process::ExitCode;
+use terminal::{fail, output, stdio};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,10 +1,11 @@
 //! `forge agents …`
 
-use super::{CommandResult, Session, confirm};
-use crate::body::Body;
-use crate::client::{Request, path};
-use crate::ids;
-use crate::output::{self, Column, NONE, column, field, join, wide, with_symbol};
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, NONE, column, field, join, wide, with_symbol};
+use crate::terminal::prompt::confirm;
 use clap::{Args, Subcommand};
 use forge_api::agent::{Agent, AgentStatus, Enrolment, Provider, TrustLevel};
 use forge_api::fields::suggestion;
@@ -206,7 +207,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     with_symbol(field!("state", agent.state)),
     column("drained", |status| drain(&status.agent)),
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
-    column("suggestions", |status| join(&status.explanation, "", super::explain::suggestions)),
+    column("suggestions", |status| join(&status.explanation, "", crate::jobs::explain::suggestions)),
     column("trust level", |status| match &status.agent {
         // A trusted agent's lease limit is far above what its slots can use.
         agent if agent.trust_level == TrustLevel::Trusted => trust_level(agent),
@@ -338,7 +339,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let id = ids::AGENT.find(client, &id).await?;
             session.print(Request::get(format!("/v1/agents/{id}")), DETAILS).await
         }
-        Verb::Explain { id } => super::explain::run(session, &ids::AGENT.find(client, &id).await?).await,
+        Verb::Explain { id } => crate::jobs::explain::run(session, &ids::AGENT.find(client, &id).await?).await,
         Verb::Drain { id, reason } => {
             let id = ids::AGENT.find(client, &id).await?;
             session.print(Request::post(format!("/v1/agents/{id}/drain"), &ReasonRequest { reason }), DETAILS).await

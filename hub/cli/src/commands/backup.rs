@@ -1,12 +1,12 @@
 //! `forge backup …`. Only `create` talks to a hub.
 
 use super::local::{block, run_command};
-use super::{CommandResult, Session};
-use crate::args::Global;
-use crate::fail::{CONFLICT, Failure, OTHER, UNAVAILABLE, VERIFICATION};
+use crate::arguments::global::Global;
 use crate::local::hub::InitFlags;
-use crate::logging::init_logging;
-use crate::output::{self, Format};
+use crate::session::Session;
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure, OTHER, UNAVAILABLE, VERIFICATION};
+use crate::terminal::logging::init_logging;
+use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use clap::Subcommand;
 use forge_api::Code;

@@ -1,17 +1,19 @@
 //! `forge blob …`
 
-use super::{CommandResult, Session, confirm, deletion};
-use crate::blob_transfer::BlobStat;
-use crate::client::path;
-use crate::fail::{Failure, OTHER};
-use crate::ids;
-use crate::output::{self, Column, column, field, join, wide};
+use super::deletion;
+use crate::session::blob::upload;
+use crate::session::blob_transfer::BlobStat;
+use crate::session::client::path;
+use crate::session::{Session, ids};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column, column, field, join, wide};
+use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::blob::Blob as ListedBlob;
 use forge_api::readable::{self, counted};
 use forge_event::Digest;
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -126,23 +128,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     Ok(0)
 }
 
-/// Uploads a file unless the project already has it. Returns its digest and size in bytes.
-pub async fn upload(session: &Session, file: &Path) -> Result<(Digest, u64), Failure> {
-    let digest = hash(file)?;
-    let bytes = session.client.put_blob(&digest.to_string(), file).await?;
-    Ok((digest, bytes))
-}
-
 fn parse(text: &str) -> Result<Digest, Failure> {
     text.parse().map_err(|_| {
         Failure::usage(format!("invalid digest `{text}`; expected `blake3:` followed by 64 lowercase hex digits"))
     })
-}
-
-/// Computes the digest of a file.
-pub fn hash(file: &Path) -> Result<Digest, Failure> {
-    let mut hasher = blake3::Hasher::new();
-    let read = std::fs::File::open(file).and_then(|open| hasher.update_reader(open).map(drop));
-    read.map_err(|e| Failure::new(OTHER, "file", format!("{}: {e}", file.display())))?;
-    Ok(Digest(*hasher.finalize().as_bytes()))
 }

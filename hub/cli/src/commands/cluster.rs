@@ -1,9 +1,11 @@
 //! `forge cluster …`
 
-use super::{CommandResult, Session, confirm};
-use crate::body::Body;
-use crate::client::{Request, path};
-use crate::output::{self, Column, NONE, column, field, text, wide, with_symbol};
+use crate::session::Session;
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
+use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::Code;
 use forge_api::agent::NodeInvite;

@@ -1,10 +1,10 @@
 //! `forge context …`
 
-use super::{CommandResult, confirm};
-use crate::args::Global;
-use crate::contexts::{self, Context, ContextView, Contexts};
-use crate::fail::Failure;
-use crate::output::{self, Column, column, field};
+use crate::arguments::global::Global;
+use crate::session::contexts::{self, Context, ContextView, Contexts};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column, column, field};
+use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use serde_json::json;
 

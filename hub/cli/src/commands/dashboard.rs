@@ -1,9 +1,9 @@
 //! `forge dashboard`: opens the dashboard in a browser, already logged in.
 
-use super::{CommandResult, Session};
-use crate::client::{Request, path};
-use crate::ids;
-use crate::output;
+use crate::session::client::{Request, path};
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output;
 use clap::Args;
 use forge_api::project::LoginLink;
 use forge_event::AgentId;

@@ -1,11 +1,13 @@
 //! `forge job delete`, `forge project delete` and `forge project retention`.
 
-use super::{CommandResult, Session, confirm, input_files};
-use crate::body::Body;
-use crate::client::Request;
-use crate::fail::{CONFLICT, Failure, NOT_FOUND};
-use crate::ids;
-use crate::output::{self, Column, column, field, join};
+use crate::jobs::sweep;
+use crate::session::body::Body;
+use crate::session::client::Request;
+use crate::session::{Session, ids};
+use crate::submission::input_files;
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure, NOT_FOUND};
+use crate::terminal::output::{self, Column, column, field, join};
+use crate::terminal::prompt::confirm;
 use forge_api::job::Job;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::{bytes, counted, credits};
@@ -30,6 +32,25 @@ pub async fn delete(session: &Session, resource: &str, id: &str) -> Result<(), F
         _ => output::out(&format!("{id}\n")),
     }
     Ok(())
+}
+
+/// Deletes jobs and sweeps, the latter including the jobs that were retried.
+pub async fn jobs_and_sweeps(session: &Session, names: Vec<String>, with_inputs: bool) -> CommandResult {
+    let mut jobs = Vec::new();
+    for name in names {
+        if !ids::is_sweep(&name) {
+            jobs.push(name);
+            continue;
+        }
+        let sweep = sweep::get(&session.client, &name).await?.into_inner();
+        if let active @ 1.. = sweep.active_count() {
+            let detail = format!("sweep {name} has {}", counted(active, "active job"));
+            let failure = Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail);
+            return Err(failure.with_fix(format!("wait for it, or run `forge job cancel {name}`")));
+        }
+        jobs.extend(sweep.rows.into_iter().flat_map(|row| row.replaces.into_iter().chain([row.job])));
+    }
+    self::jobs(session, &jobs, with_inputs).await
 }
 
 /// Deletes jobs and, `with_inputs`, those of their inputs that nothing else holds.

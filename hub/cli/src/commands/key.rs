@@ -1,9 +1,10 @@
 //! `forge key …`
 
-use super::{CommandResult, Session, confirm};
-use crate::client::Request;
-use crate::ids;
-use crate::output::{self, Column, field, with_symbol};
+use crate::session::client::Request;
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, field, with_symbol};
+use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::project::{Key, NewKey};
 use forge_api::requests::KeyRequest;

@@ -1,11 +1,12 @@
 //! `forge ledger …`
 
-use super::{CommandResult, Session, log};
-use crate::body::Body;
-use crate::client::{Request, path};
-use crate::ids;
-use crate::journal::Journal;
-use crate::output::{self, Column, Format, column, field};
+use super::export::export;
+use super::journal::Journal;
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
@@ -108,7 +109,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;
                 journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
             }
-            log::export(session, &file, (Some(pruned + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
+            export(session, &file, (Some(pruned + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::TrialBalance => {
             let request = Request::get("/v1/ledger/trial-balance");

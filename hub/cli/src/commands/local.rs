@@ -1,16 +1,16 @@
 //! `forge dev`, `forge hub …` and `forge agent …`: commands that run on this machine.
 
-use super::{CommandResult, agents};
-use crate::args::Global;
-use crate::body::{self, Body};
-use crate::client::{Client, Request};
-use crate::contexts::{Context, Contexts};
-use crate::fail::{AUTH, CONFLICT, Failure, OTHER, UNAVAILABLE};
+use super::agents;
+use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
-use crate::local::hub::{InitFlags, RunFlags};
-use crate::local::{agent, demo, hub, signal};
-use crate::logging::init_logging;
-use crate::output::{self, Column, column, field};
+use crate::local::hub::{self, InitFlags, RunFlags};
+use crate::local::{agent, demo, signal};
+use crate::session::body::{self, Body};
+use crate::session::client::{Client, Request};
+use crate::session::contexts::{Context, Contexts};
+use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, OTHER, UNAVAILABLE};
+use crate::terminal::logging::init_logging;
+use crate::terminal::output::{self, Column, column, field};
 use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
 use forge_api::agent::AgentStatus;

@@ -1,27 +1,21 @@
-//! `forge log …`, except the offline commands in `offline.rs`.
+//! `forge log …`, except the offline commands in `local/offline.rs`.
 
-use super::{CommandResult, Session, prune};
-use crate::body::Body;
-use crate::client::{Request, path};
-use crate::fail::Failure;
-use crate::ids;
-use crate::output::{self, Column, field};
-use crate::time::point_in_time;
-use crate::watch;
-use anyhow::Context as _;
+use super::export::export;
+use super::prune;
+use crate::arguments::time::point_in_time;
+use crate::jobs::watch;
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, field};
 use clap::{Subcommand, ValueEnum};
 use forge_api::diff::{Change, Diff};
 use forge_api::event::{CloudEvent, LogEntry};
 use forge_api::page::LIMIT_MAX;
 use forge_event::Digest;
-use futures::StreamExt;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// Idle timeout for an export. A node may have to replay most of its log before it can send the first line.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+use std::path::PathBuf;
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum ExportFormat {
@@ -209,45 +203,4 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Prune(args) => prune::run(session, args).await,
         Verb::Verify { .. } | Verb::Replay { .. } | Verb::Serve { .. } => unreachable!("handled without a client"),
     }
-}
-
-/// Streams a log export to `file`, or to stdout for `-`, passing each chunk through `convert`.
-pub(super) async fn export(
-    session: &Session,
-    file: &Path,
-    (from, to): (Option<u64>, Option<u64>),
-    format: &str,
-    mut convert: impl FnMut(&[u8]) -> Vec<u8>,
-) -> Result<(), Failure> {
-    let number = |n: Option<u64>| n.map(|n| n.to_string());
-    let path = path("/v1/log/export", &[("from", number(from)), ("to", number(to)), ("format", Some(format.into()))]);
-    let mut stream = session.client.stream(&path, "*/*", None, IDLE_TIMEOUT).await?;
-    if file.as_os_str() == "-" {
-        while let Some(chunk) = stream.next().await {
-            output::raw(&convert(&chunk.map_err(interrupted)?));
-        }
-        return Ok(());
-    }
-    // Write to a temporary name, so that a partial export cannot be mistaken for a complete one.
-    let partial = file.with_extension("part");
-    let written = async {
-        let mut out = std::io::BufWriter::new(
-            std::fs::File::create(&partial).with_context(|| format!("creating {}", partial.display()))?,
-        );
-        while let Some(chunk) = stream.next().await {
-            out.write_all(&convert(&chunk.map_err(interrupted)?)).context("writing the export")?;
-        }
-        out.into_inner().context("writing the export")?.sync_all().context("writing the export")?;
-        std::fs::rename(&partial, file).with_context(|| format!("renaming the export to {}", file.display()))?;
-        Ok::<(), Failure>(())
-    };
-    let written = written.await;
-    if written.is_err() {
-        let _ = std::fs::remove_file(&partial);
-    }
-    written
-}
-
-fn interrupted(cause: String) -> Failure {
-    Failure::new(crate::fail::UNAVAILABLE, "connection-lost", format!("connection lost during the export: {cause}"))
 }

@@ -1,80 +1,38 @@
 //! Command implementations, one module per command group.
 
-mod after;
 pub mod agents;
+pub mod args;
 pub mod backup;
 pub mod blob;
-mod change;
 pub mod cluster;
-mod command_output;
 pub mod context;
 pub mod dashboard;
 mod deletion;
-pub mod diagnosis;
-pub mod explain;
-mod export_file;
-mod input_files;
+mod export;
+pub mod help;
 pub mod job;
-mod job_filters;
-mod job_options;
-pub mod job_output;
+mod journal;
 pub mod key;
 pub mod ledger;
 pub mod local;
 pub mod log;
-mod logs;
-pub mod offline;
-mod plan;
-mod plot;
 pub mod project;
 pub mod provider;
 mod prune;
 pub mod run;
-mod serve;
-mod submit;
-mod sweep;
-mod tasks;
-mod trace;
+mod top;
 
-use crate::args::{Cli, Command, Global};
-use crate::body::Body;
-use crate::client::{Client, Request};
-use crate::contexts::{self, Contexts};
-use crate::fail::{Failure, INTERRUPTED, OTHER};
-use crate::output::{self, Column};
-use crate::top;
+use crate::arguments::global::Global;
+use crate::jobs::explain;
+use crate::local::{offline, serve};
+use crate::session::Session;
+use crate::session::client::Client;
+use crate::session::contexts::{self, Contexts};
+use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER};
+use crate::terminal::output;
+use args::{Cli, Command};
 use clap::CommandFactory;
 use forge_event::EventIndex;
-use serde::de::DeserializeOwned;
-use std::io::IsTerminal;
-
-/// The exit code of a command that ran to completion, or its failure.
-pub type CommandResult = Result<u8, Failure>;
-
-/// What a command needs to talk to a hub.
-pub struct Session {
-    pub client: Client,
-    pub global: Global,
-}
-
-impl Session {
-    /// Sends a request and prints the object that it returns.
-    async fn print<T: DeserializeOwned>(&self, request: Request, columns: &[Column<T>]) -> CommandResult {
-        let body: Body<T> = self.client.json(request).await?;
-        output::object(self.global.output, &body, columns);
-        Ok(0)
-    }
-
-    /// Prints up to `limit` items of the list at `path`.
-    async fn print_list<T: DeserializeOwned>(&self, path: &str, limit: usize, columns: &[Column<T>]) -> CommandResult {
-        let page = self.client.list::<T>(path, limit).await?;
-        output::list(self.global.output, &page, &page.data, columns);
-        if page.next_page_token.is_some() {
-            output::hint(self.global.output, &format!("showing the first {limit}; use --limit to see more"));
-        }
-        Ok(0)
-    }
-}
 
 /// Runs a command.
 pub fn run(cli: Cli) -> CommandResult {
@@ -158,24 +116,5 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
         | Command::Hub(_)
         | Command::Backup(_)
         | Command::Agent(_) => unreachable!("handled without a client"),
-    }
-}
-
-/// Returns whether to prompt for confirmation, which requires a terminal.
-pub fn is_interactive(yes: bool) -> bool {
-    !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
-}
-
-/// Asks the user to confirm an irreversible action.
-pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
-    if !is_interactive(yes) {
-        return Ok(());
-    }
-    match matches!(&*output::prompt(&format!("{what}? This cannot be undone. [y/N]")), "y" | "Y" | "yes") {
-        true => Ok(()),
-        false => {
-            output::err("Aborted; nothing was changed.");
-            Err(Failure::silent(OTHER))
-        }
     }
 }

@@ -1,10 +1,9 @@
 //! `forge project …`
 
-use super::{CommandResult, Session};
-use crate::client::{Client, Request};
-use crate::fail::Failure;
-use crate::ids;
-use crate::output::{self, Column, NONE, column, field, text, wide};
+use crate::session::client::{Client, Request};
+use crate::session::{Session, ids};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column, NONE, column, field, text, wide};
 use clap::{Args, Subcommand};
 use forge_api::arguments;
 use forge_api::ledger::Transfer;
@@ -216,7 +215,7 @@ const QUOTA: &[Column<Quota>] = &[
 
 /// Lists the limits that differ from the defaults.
 fn overrides(quota: &QuotaRequest) -> String {
-    match super::submit::without_unset(crate::body::to_json(quota)) {
+    match crate::submission::submit::without_unset(crate::terminal::output::to_json(quota)) {
         Some(set) => output::join(set.as_object().into_iter().flatten(), ", ", |(name, value)| {
             let size = value.as_u64().filter(|_| name.ends_with("_bytes"));
             format!("{name}={}", size.map_or_else(|| text(value), bytes))

@@ -1,9 +1,9 @@
 //! `forge provider …`
 
-use super::{CommandResult, Session};
-use crate::client::{Request, path};
-use crate::ids;
-use crate::output::{Column, field, wide, with_symbol};
+use crate::session::client::{Request, path};
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{Column, field, wide, with_symbol};
 use clap::Subcommand;
 use forge_api::agent::Provider;
 use forge_api::ledger::Payout;

@@ -1,11 +1,14 @@
 //! `forge log prune`: exports the oldest part of the log, verifies the export, and only then has the hub delete it.
 
-use super::{CommandResult, Session, confirm, log, offline};
-use crate::body::Body;
-use crate::client::{Request, path};
-use crate::fail::{Failure, UNAVAILABLE, VERIFICATION};
-use crate::output;
-use crate::time::time;
+use super::export::export;
+use crate::arguments::time::time;
+use crate::local::offline;
+use crate::session::Session;
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::terminal::fail::{CommandResult, Failure, UNAVAILABLE, VERIFICATION};
+use crate::terminal::output;
+use crate::terminal::prompt::confirm;
 use anyhow::Context as _;
 use forge_api::cluster::{Prunable, Pruning, Version};
 use forge_api::readable::{bytes, counted};
@@ -91,7 +94,7 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let file = dir.join(format!("{cluster}-{first:016}-{last:016}.forge"));
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     // Without `from`, the export begins with the snapshot that it can be verified from.
-    log::export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
+    export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
     forge_log::files::sync_folder(dir).with_context(|| format!("syncing {}", dir.display()))?;
     let checked = file.clone();
     let report = tokio::task::spawn_blocking(move || offline::check(&checked, None));

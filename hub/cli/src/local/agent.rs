@@ -1,7 +1,7 @@
 //! `forge agent run`.
 
-use crate::fail::Failure;
-use crate::output;
+use crate::terminal::fail::Failure;
+use crate::terminal::output;
 use clap::Args;
 use forge_agent::interpreters::Python;
 use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};

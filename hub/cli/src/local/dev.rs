@@ -2,7 +2,7 @@
 
 use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
-use crate::fail::Failure;
+use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
 use forge_agent::interpreters::Python;
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};

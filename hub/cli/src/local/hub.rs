@@ -2,10 +2,9 @@
 
 use super::ready::Ready;
 use super::signal;
-use crate::commands::CommandResult;
-use crate::fail::{CONFLICT, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
-use crate::output::{self, Format};
-use crate::stdio;
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
+use crate::terminal::output::{self, Format};
+use crate::terminal::stdio;
 use anyhow::{Context, Result};
 use bytesize::ByteSize;
 use forge_hub::budget::WorkMemory;

@@ -1,8 +1,11 @@
-//! Commands that run nodes and agents on this machine, including the dev cluster and the demo.
+//! What runs on this machine: nodes, agents, the dev cluster, the demo, and the replay of an exported log.
 
 pub mod agent;
 pub mod demo;
 pub mod dev;
+mod export_file;
 pub mod hub;
+pub mod offline;
 pub mod ready;
+pub mod serve;
 pub mod signal;

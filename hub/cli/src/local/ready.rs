@@ -1,6 +1,6 @@
 //! The JSON line that a hub prints once it is ready, for the process that started it.
 
-use crate::output;
+use crate::terminal::output;
 use serde::Serialize;
 
 /// How to reach a node or a dev cluster.

@@ -2,8 +2,8 @@
 //!
 //! Regenerate them with `UPDATE_REFERENCE=1 cargo test -p forge-cli reference`.
 
-use crate::args::Cli;
-use crate::fail::{self, Failure};
+use crate::commands::args::Cli;
+use crate::terminal::fail::{self, Failure};
 use clap::CommandFactory;
 use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_api::{Code, Problem};

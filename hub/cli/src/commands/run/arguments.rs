@@ -4,8 +4,8 @@
 
 use super::inputs::{Inputs, default_name, relative};
 use super::options::Run;
-use crate::fail::Failure;
-use crate::output::{self, shell_word};
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{self, shell_word};
 use forge_adapters::command::{Axis, Pattern, is_name};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Finds the local files that become a job's inputs, and decides where tasks see them.
 
-use crate::each;
-use crate::fail::Failure;
-use crate::output::{self, shell_word};
+use crate::arguments::each;
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{self, shell_word};
 use bytes::Bytes;
 use forge_adapters::command::{INPUTS_MAX, Pattern};
 use std::collections::BTreeMap;

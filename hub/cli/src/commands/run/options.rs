@@ -1,9 +1,9 @@
 //! The command line of `forge run`.
 
-use crate::commands::after::After;
-use crate::commands::job_options::JobOptions;
-use crate::commands::tasks::{Resources, size};
-use crate::output::Format;
+use crate::jobs::tasks::{Resources, size};
+use crate::submission::after::After;
+use crate::submission::job_options::JobOptions;
+use crate::terminal::output::Format;
 use bytesize::ByteSize;
 use clap::{ArgAction, Args};
 use std::path::PathBuf;
@@ -129,8 +129,8 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
-    use crate::args::{Cli, Command};
-    use crate::output::Format;
+    use crate::commands::args::{Cli, Command};
+    use crate::terminal::output::Format;
     use clap::Parser;
 
     #[test]

@@ -4,11 +4,10 @@ use super::arguments;
 use super::inputs::{self, Inputs};
 use super::options::Run;
 use super::upload::{self, Blobs};
-use crate::body::to_json;
-use crate::commands::submit::without_unset;
-use crate::each::Each;
-use crate::fail::{Failure, USAGE};
-use crate::output::{self, Format, join};
+use crate::arguments::each::Each;
+use crate::submission::submit::without_unset;
+use crate::terminal::fail::{Failure, USAGE};
+use crate::terminal::output::{self, Format, join, to_json};
 use bytes::Bytes;
 use clap::ValueEnum;
 use forge_adapters::command::{self, Axis, Spec, Table};
@@ -272,7 +271,7 @@ fn option_at(options: &Run, pointer: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::commands::args::{Cli, Command};
     use clap::Parser;
     use serde_json::json;
 

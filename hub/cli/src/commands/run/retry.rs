@@ -2,11 +2,11 @@
 
 use super::inputs::Inputs;
 use super::upload::{self, Blobs};
-use crate::body;
-use crate::client::Request;
-use crate::commands::{Session, command_output};
-use crate::fail::Failure;
-use crate::output;
+use crate::jobs::command_output;
+use crate::session::client::Request;
+use crate::session::{Session, body};
+use crate::terminal::fail::Failure;
+use crate::terminal::output;
 use forge_adapters::command::InputFile;
 use forge_api::job::Job;
 use forge_api::readable::counted;

@@ -1,12 +1,12 @@
 //! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
 
 use super::Run;
-use crate::client::Request;
-use crate::commands::tasks::{self, LogReader, Save};
-use crate::commands::{CommandResult, Session};
-use crate::fail::{Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
-use crate::output::{self, Format};
-use crate::watch;
+use crate::jobs::tasks::{self, LogReader, Save};
+use crate::jobs::watch;
+use crate::session::Session;
+use crate::session::client::Request;
+use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
+use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
@@ -57,7 +57,7 @@ pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Sa
     match cancelled {
         Ok(_) if exit != BROKEN_PIPE => output::note(session.global.output, &format!("cancelled {id}")),
         // A conflict means that the job has just finished.
-        Err(failure) if failure.exit != crate::fail::CONFLICT => {
+        Err(failure) if failure.exit != crate::terminal::fail::CONFLICT => {
             output::warn(&format!("{id} may still be running; cancel it with `forge job cancel {id}`"));
         }
         _ => {}

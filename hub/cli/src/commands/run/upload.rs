@@ -3,10 +3,10 @@
 //! Small files share a blob, called a pack, because each blob costs a request, an event and an fsync.
 
 use super::inputs::{Inputs, Source};
-use crate::client::Request;
-use crate::commands::{Session, blob};
-use crate::fail::{Failure, OTHER};
-use crate::watch::Progress;
+use crate::session::client::Request;
+use crate::session::{Session, blob};
+use crate::terminal::fail::{Failure, OTHER};
+use crate::terminal::progress::Progress;
 use bytes::Bytes;
 use forge_adapters::command::InputFile;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};

@@ -3,8 +3,8 @@
 use super::checks::{CALL, Failed, black_scholes, expect, parse, tamper_with_credit};
 use super::kinds::{self, FinishedJob};
 use super::{DemoOptions, Fault};
-use crate::commands::offline;
-use crate::output;
+use crate::local::offline;
+use crate::terminal::output;
 use anyhow::{Context, Result, anyhow};
 use forge_adapters::monte_carlo::result::MonteCarloResult;
 use forge_api::agent::{Agent, TrustLevel, TrustReason};
@@ -47,7 +47,7 @@ pub async fn run(options: &DemoOptions) -> Result<u8> {
             let failed: Failed = error.downcast()?;
             print_progress(&format!("logs and exports are in {}", directory.display()));
             output::out(&format!("FAIL demo {failed}\n"));
-            Ok(crate::fail::VERIFICATION)
+            Ok(crate::terminal::fail::VERIFICATION)
         }
     }
 }
@@ -260,7 +260,7 @@ async fn wait_for(client: &Client, id: &str, condition: impl Fn(&Job) -> bool) -
     let deadline = Instant::now() + JOB_TIMEOUT;
     loop {
         let job: Job = client.get_as(&format!("/v1/jobs/{id}")).await?;
-        if condition(&job) || crate::fail::exit_of_state(job.state).is_some() {
+        if condition(&job) || crate::terminal::fail::exit_of_state(job.state).is_some() {
             return Ok(job);
         }
         if Instant::now() > deadline {

@@ -1,0 +1,47 @@
+//! The global options.
+
+use super::time::point_in_time;
+use crate::terminal::output::{Color, Format};
+use clap::Args;
+
+const GLOBAL: &str = "Global options";
+
+/// Options accepted by every command.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Global {
+    /// Output format: table, wide (more columns), json, ndjson, csv, or id (only IDs)
+    // Listing the values with their descriptions would double the length of the page.
+    #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
+    #[arg(value_name = "FORMAT", hide_possible_values = true)]
+    pub output: Format,
+    /// Saved context to use
+    #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
+    pub context: Option<String>,
+    /// Comma-separated node URLs (overrides the context)
+    #[arg(long, global = true, env = "FORGE_URL", value_delimiter = ',', help_heading = GLOBAL)]
+    pub url: Vec<String>,
+    /// API key (overrides the context)
+    #[arg(long, global = true, env = "FORGE_KEY", hide_env_values = true, help_heading = GLOBAL)]
+    pub key: Option<String>,
+    /// Path to the cluster's CA certificate, in PEM format (overrides the context)
+    #[arg(long, global = true, env = "FORGE_CA", help_heading = GLOBAL)]
+    pub ca: Option<String>,
+    /// Act on behalf of another project, given by ID or name (requires cluster:admin)
+    #[arg(long, global = true, value_name = "PROJECT", help_heading = GLOBAL)]
+    pub in_project: Option<String>,
+    /// Query a past state: an event index, a timestamp, a date, or a duration such as 2h (two hours ago)
+    #[arg(long, global = true, value_name = "WHEN", value_parser = point_in_time, help_heading = GLOBAL)]
+    pub at: Option<String>,
+    /// Skip confirmation prompts
+    #[arg(long, global = true, help_heading = GLOBAL)]
+    pub yes: bool,
+    /// Reuse the idempotency key of an earlier command, so that a retry is applied at most once
+    #[arg(long, global = true, value_name = "KEY", help_heading = GLOBAL)]
+    pub idempotency_key: Option<String>,
+    /// Control the use of color in output
+    #[arg(long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
+    pub color: Color,
+    /// Use verbose output
+    #[arg(short, long, global = true, help_heading = GLOBAL)]
+    pub verbose: bool,
+}

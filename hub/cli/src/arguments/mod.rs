@@ -1,0 +1,8 @@
+//! Parses and explains the arguments that several commands share. Nothing here talks to a hub.
+
+pub mod corrections;
+pub mod each;
+pub mod global;
+pub mod kind_help;
+pub mod spec_arguments;
+pub mod time;

@@ -1,0 +1,101 @@
+//! Top-level commands.
+
+use super::{agents, backup, blob, cluster, context, dashboard, job, key, ledger, local, log, project, provider, run};
+use crate::arguments::global::Global;
+use clap::{Parser, Subcommand};
+
+/// Run large computations across many machines, with reproducible, verifiable results
+#[derive(Parser)]
+#[command(name = "forge", version, arg_required_else_help = true)]
+#[command(after_help = "Examples:
+  forge dev                                             start a local hub with agents
+  forge run --each i=1..9 -- echo {i}                   run your own program for each value
+  forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
+  forge explain last                                    explain why the latest job is waiting
+  forge dashboard                                       open the dashboard in a browser
+  forge job show j5 --at 18311                          show a job as of event 18311
+  forge log export all.forge && forge log verify all.forge")]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Start a local hub with agents, for development
+    Dev(crate::local::dev::DevOptions),
+    /// Run a job on a three-node cluster, kill the leader midway, and verify the result
+    Demo(crate::local::demo::DemoOptions),
+    /// Initialize, run or recover a hub node on this machine
+    #[command(subcommand)]
+    Hub(local::HubVerb),
+    /// Enrol or run an agent on this machine
+    #[command(subcommand)]
+    Agent(local::AgentVerb),
+    /// Run your own program on the cluster: once, or for each row of a table
+    Run(run::Run),
+    /// Submit a job (alias for `job submit`)
+    Submit(job::Submit),
+    /// List jobs (alias for `job list`)
+    Jobs(job::List),
+    /// Follow a job's progress (alias for `job watch`)
+    Watch(job::IdArgument),
+    /// Explain why a job, task, shard or agent is waiting, or why a job failed
+    Explain {
+        /// Job ID, name prefix or `last`, with .N for one of its tasks or shards; or an agent ID
+        id: String,
+    },
+    /// Show a live view of jobs and agents
+    #[command(after_help = "Keys: ↑ and ↓ (or k and j) select a job, Enter shows it, Esc goes back, and q quits.
+Without a terminal, it prints one snapshot.")]
+    Top,
+    /// Open the dashboard in a browser
+    Dashboard(dashboard::Options),
+    /// Submit, inspect and manage jobs
+    #[command(subcommand)]
+    Job(job::Verb),
+    /// Inspect, export and verify the event log
+    #[command(subcommand)]
+    Log(log::Verb),
+    /// Show cluster status and manage nodes
+    #[command(after_help = cluster::HELP)]
+    Cluster {
+        #[command(subcommand)]
+        verb: Option<cluster::Verb>,
+    },
+    /// Back up the cluster, and verify or restore backups
+    #[command(subcommand)]
+    Backup(backup::Verb),
+    /// Manage the cluster's agents and their trust levels
+    Agents {
+        #[command(subcommand)]
+        verb: Option<agents::Verb>,
+    },
+    /// Manage projects, quotas and credits
+    #[command(subcommand)]
+    Project(project::Verb),
+    /// Manage providers and their payouts
+    #[command(subcommand)]
+    Provider(provider::Verb),
+    /// Upload and download blobs (job inputs and outputs)
+    #[command(subcommand)]
+    Blob(blob::Verb),
+    /// Manage API keys
+    #[command(subcommand)]
+    Key(key::Verb),
+    /// Show credit balances and statements
+    #[command(subcommand)]
+    Ledger(ledger::Verb),
+    /// Manage contexts (saved hub URLs and credentials)
+    #[command(subcommand)]
+    Context(context::Verb),
+    /// Generate shell completions
+    #[command(after_help = "Examples:\n  forge completions bash > ~/.local/share/bash-completion/completions/forge")]
+    Completions {
+        /// Shell to generate completions for
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+}

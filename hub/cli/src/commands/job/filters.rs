@@ -1,0 +1,55 @@
+//! Filter options shared by `forge job list`, `wait` and `summary`.
+
+use crate::arguments::time::time;
+use crate::session::client::{encode, path};
+use crate::submission::job_options;
+use crate::terminal::fail::Failure;
+use clap::Args;
+use forge_event::Timestamp;
+
+#[derive(Args, Default, PartialEq)]
+pub struct Filters {
+    /// Filter by name prefix
+    #[arg(long, value_name = "PREFIX")]
+    name: Option<String>,
+    /// Filter by label; if repeated, all labels must match
+    #[arg(long = "label", value_name = "K=V")]
+    labels: Vec<String>,
+    /// Only the jobs of this sweep, including those that were retried
+    #[arg(long, value_name = "ID")]
+    sweep: Option<String>,
+    /// Filter by job kind
+    #[arg(long)]
+    kind: Option<String>,
+    /// Filter by state (comma-separated), e.g. running,queued
+    #[arg(long)]
+    state: Option<String>,
+    /// Only jobs submitted since this timestamp, date or duration, e.g. 2h
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    since: Option<Timestamp>,
+    /// Only jobs submitted before this timestamp, date or duration
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    until: Option<Timestamp>,
+    /// Search by job ID, label (team=ocean), parameter value (european), or part of a name, kind or label
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
+}
+
+impl Filters {
+    /// Appends the filters to the query of `base`.
+    pub fn apply(&self, base: &str) -> Result<String, Failure> {
+        let mut labels = job_options::labels(&self.labels)?;
+        labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
+        let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
+        let others = [
+            ("name_prefix", self.name.clone()),
+            ("kind", self.kind.clone()),
+            ("state", self.state.clone()),
+            ("created_after", self.since.map(|since| since.to_string())),
+            ("created_before", self.until.map(|until| until.to_string())),
+            ("search", self.search.clone()),
+        ];
+        let others = others.into_iter().map(|(name, value)| (name.to_owned(), value));
+        Ok(path(base, &others.chain(labels).collect::<Vec<_>>()))
+    }
+}

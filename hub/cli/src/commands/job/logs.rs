@@ -1,0 +1,81 @@
+//! `forge job logs`: what the tasks of a command have printed, or the error output of another kind's failed attempts.
+
+use crate::jobs::tasks::logs::{self, Selection};
+use crate::session::client::Request;
+use crate::session::{Session, ids};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column, field, join};
+use forge_api::event::{CloudEvent, EventData};
+use forge_api::job::Job;
+use forge_event::{LeaseId, ShardId};
+use serde::Serialize;
+use serde_json::json;
+
+#[derive(Serialize)]
+struct AttemptLog {
+    id: String,
+    agent: String,
+    log: String,
+}
+
+const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent), field!("LOG", log)];
+
+pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandResult {
+    let format = session.global.output;
+    if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
+        let path = format!("/v1/shards/{job}.{shard}/attempts/{attempt}/log");
+        let log = String::from_utf8_lossy(&session.client.send(Request::get(path)).await?.bytes).into_owned();
+        match format.is_json() {
+            true => output::json(&json!({"id": id, "log": log})),
+            false if log.is_empty() => {
+                output::err(&format!("no logs for {id}: it did not fail, or produced no output"))
+            }
+            false => output::out(&format!("{log}\n")),
+        }
+        return Ok(0);
+    }
+    let id = ids::job_or_shard(&session.client, id).await?;
+    let shard = id.parse::<ShardId>().ok();
+    let job = shard.map_or(id.clone(), |shard| shard.job.to_string());
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
+    if job.tasks.is_some() {
+        let task = shard.map(|shard| shard.shard).or(selection.task);
+        return logs::run(session, &job, Selection { task, ..selection }).await;
+    }
+    if selection.task.is_some() || selection.follow || selection.raw {
+        let detail =
+            format!("`--task`, `--follow` and `--raw` need a job with tasks, but {} is a `{}` job", job.id, job.kind);
+        return Err(Failure::usage(detail).with_fix(format!("follow it with `forge job events {} --follow`", job.id)));
+    }
+    let logs = attempt_logs(session, &id).await?;
+    if logs.is_empty() && !format.is_json() {
+        output::err(&format!("no logs for {id}: no failed attempt produced output"));
+    }
+    if format.is_table() {
+        for AttemptLog { id, agent, log } in &logs {
+            output::out(&format!("{id} on {agent}\n{}", join(log.lines(), "", |line| format!("  {line}\n"))));
+        }
+    } else {
+        output::list(format, &json!({"data": logs}), &logs, COLUMNS);
+    }
+    Ok(0)
+}
+
+/// Collects the logs of a job or shard from the job's events, since there may be too many shards to query one by one.
+async fn attempt_logs(session: &Session, id: &str) -> Result<Vec<AttemptLog>, Failure> {
+    let only = id.parse::<ShardId>().ok();
+    if only.is_some() {
+        // Report an unknown shard as an error, rather than as a shard without logs.
+        session.client.send(Request::get(format!("/v1/shards/{id}"))).await?;
+    }
+    let job = only.map_or(id.to_owned(), |shard| shard.job.to_string());
+    let path = format!("/v1/jobs/{job}/events?type=attempt.logged");
+    let events = session.client.list::<CloudEvent>(&path, usize::MAX).await?.data;
+    let logs = events.iter().filter_map(|event| match event.payload()? {
+        EventData::AttemptLogged { agent, attempt, shard, text, .. } if only.is_none_or(|only| only.shard == shard) => {
+            Some(AttemptLog { id: format!("{job}.{shard}.{attempt}"), agent, log: text })
+        }
+        _ => None,
+    });
+    Ok(logs.collect())
+}

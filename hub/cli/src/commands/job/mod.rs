@@ -1,0 +1,453 @@
+//! `forge job …`
+
+mod change;
+mod filters;
+mod logs;
+mod plan;
+mod plot;
+mod trace;
+
+pub use crate::submission::submit::Submit;
+
+use crate::jobs::tasks::logs::Selection;
+use crate::jobs::{diagnosis, explain, job_output, results, sweep, tasks, wait_all, watch};
+use crate::session::body::Body;
+use crate::session::client::{Request, path};
+use crate::session::{Session, blob, ids};
+use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
+use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
+use crate::terminal::prompt::{confirm, is_interactive};
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use filters::Filters;
+use forge_api::file::output_name;
+use forge_api::job::{Job, JobSummary};
+use forge_api::readable::credits;
+use forge_api::requests::ReasonRequest;
+use forge_api::shard::Shard;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// Preview a job's shards, cost and duration without submitting it
+    Plan(Submit),
+    /// Submit a job
+    Submit(Submit),
+    /// List jobs, newest first
+    List(List),
+    /// Show a job
+    Show(IdArgument),
+    /// Follow a job's progress until it finishes; Ctrl-C detaches without cancelling it
+    Watch(IdArgument),
+    /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 124 timed out)
+    #[command(after_help = "Examples:
+  forge job wait last --timeout 90s
+  forge job wait j47 j52 j60
+  forge job wait s4b1d90aa41                  a sweep, as one table
+  forge job wait --label run=7 -o csv > results.csv")]
+    Wait {
+        /// Job or sweep IDs, name prefixes, or `last`
+        #[arg(required_unless_present_any = ["name", "labels", "sweep", "kind", "state", "since", "until", "search"])]
+        ids: Vec<String>,
+        #[command(flatten)]
+        filters: Filters,
+        /// Give up after this duration, e.g. 90s; the jobs keep running
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        timeout: Option<Duration>,
+    },
+    /// Show a job's result, or the table of its tasks so far; `-o json` prints the exact values
+    #[command(after_help = "Examples:
+  forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy
+  forge job result last -o csv         one row for each task
+  forge job result last --failed       only the tasks that have failed")]
+    Result {
+        /// Job or sweep ID, name prefix, or `last`
+        id: String,
+        /// Save the result document and the output files to this directory; for a command, the outputs of the tasks that succeeded
+        #[arg(long, value_name = "DIR")]
+        save: Option<PathBuf>,
+        /// Show, and save the outputs of, only the tasks that have failed
+        #[arg(long)]
+        failed: bool,
+    },
+    /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
+    #[command(after_help = "Examples:\n  forge job plot last values.svg")]
+    Plot {
+        /// Job ID, name prefix, or `last`
+        id: String,
+        /// Destination path, ending in .svg
+        file: PathBuf,
+    },
+    /// List a job's events
+    Events {
+        /// Job ID, name prefix, or `last`
+        id: String,
+        /// Filter by event type (comma-separated); a trailing `*` matches any suffix
+        #[arg(long)]
+        r#type: Option<String>,
+        /// Keep printing new events until the job finishes
+        #[arg(long)]
+        follow: bool,
+    },
+    /// Show what a job's tasks have printed, or the error output of a built-in kind's failed attempts
+    #[command(after_help = "Examples:
+  forge job logs last --follow    all tasks as they run, with the task before each line
+  forge job logs last --failed    only the tasks that have failed
+  forge job logs last --task 17   the stdout and stderr of one task, unchanged
+  forge job logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
+  forge job logs j1842.17.2       why an agent could not complete one attempt")]
+    Logs {
+        /// Job, shard or attempt ID
+        id: String,
+        /// Show only this task, without prefixes
+        #[arg(long, value_name = "N", conflicts_with = "failed")]
+        task: Option<u32>,
+        /// Keep printing until the job finishes
+        #[arg(short, long)]
+        follow: bool,
+        /// Show only the tasks that have failed
+        #[arg(long)]
+        failed: bool,
+        /// Print the tasks in order without prefixes, with their stdout on stdout and their stderr on stderr
+        #[arg(long, conflicts_with = "follow")]
+        raw: bool,
+    },
+    /// Export a job as an OpenTelemetry trace
+    #[command(after_help = "Examples:
+  forge job trace last > trace.json
+  forge job trace last --to http://localhost:4318
+  forge job trace --to http://localhost:4318       export every job as it finishes, until Ctrl-C")]
+    Trace {
+        /// Job ID, name prefix, or `last`
+        #[arg(required_unless_present = "to")]
+        id: Option<String>,
+        /// Send the trace to this OTLP/HTTP collector instead of printing it
+        #[arg(long, value_name = "URL")]
+        to: Option<String>,
+    },
+    /// List a job's shards
+    Shards {
+        /// Job ID, name prefix, or `last`
+        id: String,
+        /// Filter by state
+        #[arg(long)]
+        state: Option<String>,
+        /// Maximum number of shards to show
+        #[arg(long, default_value_t = 50)]
+        limit: usize,
+    },
+    /// Explain why a job, task or shard is waiting, or why a job failed
+    Explain(IdArgument),
+    /// Cancel a job
+    Cancel {
+        /// Job or sweep ID, name prefix, or `last`
+        id: String,
+        /// Reason to record in the log
+        #[arg(long)]
+        reason: Option<String>,
+    },
+    /// Change the name, labels, priority or limits of an active job
+    #[command(
+        after_help = "Examples:\n  forge job set last --priority 9\n  forge job set j1842 --deadline 4h --label team=ocean"
+    )]
+    Set {
+        /// Job ID, name prefix, or `last`
+        id: String,
+        #[command(flatten)]
+        changes: change::Changes,
+    },
+    /// Pause a job; shards that are already running will finish
+    Pause {
+        /// Job or sweep ID, name prefix, or `last`
+        id: String,
+        /// Reason to record in the log
+        #[arg(long)]
+        reason: Option<String>,
+    },
+    /// Resume a paused job
+    Resume {
+        /// Job or sweep ID, name prefix, or `last`
+        id: String,
+    },
+    /// Resubmit a failed, cancelled or recalled job as a new job
+    Retry(change::Retry),
+    /// Delete finished jobs with their results and output files
+    #[command(after_help = "Examples:
+  forge job delete j1842
+  forge job delete last --inputs
+  forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
+    Delete {
+        /// Job or sweep IDs, name prefixes, or `last`
+        #[arg(required = true)]
+        ids: Vec<String>,
+        /// Also delete the files that their specs or manifests name, unless another job holds them
+        #[arg(long)]
+        inputs: bool,
+    },
+    /// Show job counts by state and kind, and their total cost
+    Summary(Filters),
+}
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge job list --state running
+  forge job list --since yesterday --until today
+  forge job list --label team=ocean --since 2d
+  forge job list --name strike --all -o csv > results.csv")]
+pub struct List {
+    #[command(flatten)]
+    filters: Filters,
+    /// Maximum number of jobs to show
+    #[arg(long, default_value_t = 50)]
+    limit: usize,
+    /// Show all matching jobs
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Args)]
+pub struct IdArgument {
+    /// ID (e.g. j1842), name prefix, or `last`
+    pub id: String,
+}
+
+const SUMMARY: &[Column<JobSummary>] = &[
+    field!("total", total),
+    column("by state", |jobs| join(&jobs.by_state, ", ", |(state, count)| format!("{count} {state}"))),
+    column("by kind", |jobs| join(&jobs.by_kind, ", ", |(kind, count)| format!("{count} {kind}"))),
+    column("cost", |jobs| format!("{} credits", credits(&jobs.credits_spent))),
+    column("covers", |jobs| match &jobs.complete_after {
+        Some(time) => format!("jobs created after {time}; use --until for earlier ones"),
+        None => "all matching jobs".into(),
+    }),
+];
+
+const SHARDS: &[Column<Shard>] = &[
+    field!("ID", id),
+    with_symbol(field!("STATE", state)),
+    column("PROGRESS", |shard| text(&shard.percent.map(|percent| format!("{percent}%")))),
+    field!("AGENT", agent),
+    column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
+    field!("FAILED", failed_attempts),
+    wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started)))),
+];
+
+pub async fn run(session: &Session, verb: Verb) -> CommandResult {
+    match verb {
+        Verb::Show(IdArgument { id }) if ids::is_sweep(&id) => sweep::show(session, &id, None).await,
+        Verb::Result { id, save, failed: false } if ids::is_sweep(&id) => {
+            sweep::show(session, &id, save.as_deref()).await
+        }
+        Verb::Cancel { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "cancel", reason).await,
+        Verb::Pause { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "pause", reason).await,
+        Verb::Resume { id } if ids::is_sweep(&id) => sweep::transition(session, &id, "resume", None).await,
+
+        Verb::Plan(request) => plan::run(session, request).await,
+        Verb::Submit(request) => submit(session, request).await,
+        Verb::List(List { filters, limit, all }) => list(session, &filters, if all { usize::MAX } else { limit }).await,
+        Verb::Show(argument) => show(session, &argument.id).await,
+        Verb::Watch(argument) => watch(session, &argument.id).await,
+        Verb::Wait { ids, filters, timeout } => {
+            session.client.set_timeout(timeout);
+            wait(session, &ids, &filters).await
+        }
+        Verb::Result { id, save, failed } => result(session, &id, save, failed).await,
+        Verb::Plot { id, file } => plot::run(session, &id, &file).await,
+        Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
+        Verb::Logs { id, task, follow, failed, raw } => {
+            logs::run(session, &id, Selection { task, follow, failed_only: failed, raw }).await
+        }
+        Verb::Trace { id, to } => match (id, to) {
+            (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
+            (None, to) => trace::follow(session, &to.unwrap_or_default()).await,
+        },
+        Verb::Shards { id, state, limit } => {
+            let id = ids::JOB.find(&session.client, &id).await?;
+            session.print_list(&path(&format!("/v1/jobs/{id}/shards"), &[("state", state)]), limit, SHARDS).await
+        }
+        Verb::Explain(argument) => explain::run(session, &argument.id).await,
+        Verb::Cancel { id, reason } => cancel(session, &id, reason).await,
+        Verb::Set { id, changes } => change::set(session, &id, &changes).await,
+        Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
+        Verb::Resume { id } => transition(session, &id, "resume", None).await,
+        Verb::Retry(options) => change::retry(session, &options).await,
+        Verb::Delete { ids, inputs } => super::deletion::jobs_and_sweeps(session, ids, inputs).await,
+        Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
+    }
+}
+
+pub async fn submit(session: &Session, request: Submit) -> CommandResult {
+    let format = session.global.output;
+    session.client.set_timeout(request.timeout.filter(|_| request.should_wait()));
+    if !request.each.is_empty() {
+        return crate::submission::sweep::submit(session, &request).await;
+    }
+    let body = request.upload(session).await?;
+    let job = session.client.json(Request::post("/v1/jobs", &body)).await;
+    let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure, format))?;
+    let id = &job.id;
+    if !request.should_wait() {
+        job_output::print(session, &job);
+        output::hint(format, &format!("follow its progress with `forge watch {id}`"));
+        return Ok(0);
+    }
+    output::hint(format, &format!("submitted {id}"));
+    let job = watch::until_finished(session, id).await?;
+    let code = exit_of_state(job.state);
+    if code == Some(0) && request.save.is_some() {
+        return result(session, id, request.save, false).await;
+    }
+    if code == Some(0) && format.is_table() {
+        job_output::print_without_result(session, &job);
+        output::out("\n");
+        print_result(session, id).await?;
+    } else {
+        diagnosis::print(session, &job).await;
+    }
+    code.ok_or_else(|| watch::timed_out(id))
+}
+
+async fn list(session: &Session, filters: &Filters, limit: usize) -> CommandResult {
+    let page = session.client.list(&filters.apply("/v1/jobs")?, limit).await?;
+    job_output::print_list(session, &page);
+    if page.next_page_token.is_some() {
+        output::hint(session.global.output, &format!("showing the {limit} most recent jobs; use --all to see more"));
+    }
+    Ok(0)
+}
+
+/// Waits for the named jobs and for those that match the filters.
+async fn wait(session: &Session, names: &[String], filters: &Filters) -> CommandResult {
+    let has_filters = *filters != Filters::default();
+    match (names, has_filters) {
+        ([id], false) if ids::is_sweep(id) => return sweep::wait(session, id, None).await,
+        ([name], false) => return watch::wait(session, &ids::JOB.find(&session.client, name).await?).await,
+        _ => {}
+    }
+    let mut jobs = Vec::new();
+    for name in &sweep::expand(&session.client, names).await? {
+        jobs.push(get(session, name).await?);
+    }
+    if has_filters {
+        let mut matching = session.client.list::<Job>(&filters.apply("/v1/jobs")?, usize::MAX).await?.data;
+        matching.retain(|job| jobs.iter().all(|named| named.id != job.id));
+        jobs.extend(matching.into_iter().rev());
+    }
+    if jobs.is_empty() {
+        return Err(Failure::not_found("no jobs match these filters"));
+    }
+    wait_all::wait(session, jobs).await
+}
+
+async fn get(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
+    let id = ids::JOB.find(&session.client, id).await?;
+    session.client.json(Request::get(format!("/v1/jobs/{id}"))).await
+}
+
+async fn show(session: &Session, id: &str) -> CommandResult {
+    diagnosis::print(session, &get(session, id).await?).await;
+    Ok(0)
+}
+
+pub async fn watch(session: &Session, id: &str) -> CommandResult {
+    if ids::is_sweep(id) {
+        return sweep::wait(session, id, None).await;
+    }
+    let id = ids::JOB.find(&session.client, id).await?;
+    if session.global.output.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
+}
+
+async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
+    let job = get(session, id).await?;
+    let id = job.id.clone();
+    if job.tasks.is_some() {
+        return tasks::result(session, &job, failed_only, save.as_deref()).await;
+    } else if failed_only {
+        return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
+    }
+    if let Some(directory) = save {
+        let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+        let file = directory.join(format!("{id}.json"));
+        let (report, inputs) = results::report(&session.client, &id, &response.bytes).await?;
+        let files =
+            report.files.iter().map(|one| (directory.join(output_name(&report, one, &inputs)), one.file.digest));
+        let files: Vec<_> = files.collect();
+        for (saved, digest) in &files {
+            if saved.exists() && blob::hash(saved)? != *digest {
+                let detail = format!("{} already exists with different contents", saved.display());
+                return Err(Failure::usage(detail).with_fix("choose another directory"));
+            }
+        }
+        let write = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&file, &response.bytes));
+        write.with_context(|| format!("writing {}", file.display()))?;
+        output::out(&format!("{}\n", file.display()));
+        for (file, digest) in files {
+            session.client.get_blob(&digest, &file).await?;
+            output::out(&format!("{}\n", file.display()));
+        }
+        return Ok(0);
+    }
+    match session.global.output {
+        Format::Json | Format::Ndjson => {
+            let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+            output::raw(&response.bytes);
+            output::raw(b"\n");
+        }
+        Format::Id => {
+            let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+            output::out(&format!("{}\n", response.header("forge-result-digest").unwrap_or_default()));
+        }
+        // The job's CSV row has the result's value and standard error.
+        Format::Csv => return show(session, &id).await,
+        Format::Table | Format::Wide => print_result(session, &id).await?,
+    }
+    Ok(0)
+}
+
+/// Prints a result, one field per line.
+async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
+    let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+    let (report, inputs) = results::report(&session.client, id, &response.bytes).await?;
+    let mut lines = match session.global.output {
+        Format::Wide => results::all_fields(&response.json()?),
+        _ => results::describe(&report, &inputs),
+    };
+    lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));
+    output::lines(&lines);
+    if !report.files.is_empty() {
+        output::hint(
+            session.global.output,
+            &format!("download the output files with `forge job result {id} --save DIR`"),
+        );
+    }
+    Ok(())
+}
+
+async fn events(session: &Session, id: &str, types: Option<String>, follow: bool) -> CommandResult {
+    let id = ids::JOB.find(&session.client, id).await?;
+    let events = path(&format!("/v1/jobs/{id}/events"), &[("type", types)]);
+    if !follow {
+        return session.print_list(&events, usize::MAX, watch::EVENT_COLUMNS).await;
+    }
+    let path = path(&events, &[("until", Some("terminal".into()))]);
+    watch::events(session, &path, &mut |event| watch::print_event(session.global.output, event)).await
+}
+
+async fn cancel(session: &Session, id: &str, reason: Option<String>) -> CommandResult {
+    let id = ids::JOB.find(&session.client, id).await?;
+    if is_interactive(session.global.yes) {
+        let job = get(session, &id).await?;
+        let name = job.name.as_ref().map_or_else(String::new, |name| format!(" \"{name}\""));
+        confirm(false, &format!("Cancel {id}{name} ({}, {})", job.kind, job.state))?;
+    }
+    transition(session, &id, "cancel", reason).await
+}
+
+/// Applies `action`, which is `cancel`, `pause` or `resume`.
+async fn transition(session: &Session, id: &str, action: &str, reason: Option<String>) -> CommandResult {
+    let id = ids::JOB.find(&session.client, id).await?;
+    let request = Request::post(format!("/v1/jobs/{id}/{action}"), &ReasonRequest { reason });
+    job_output::print(session, &session.client.json(request).await?);
+    Ok(0)
+}

@@ -1,0 +1,78 @@
+//! How `forge job show` and the progress line describe a job with tasks.
+
+use crate::terminal::output::{join, shell_word};
+use forge_adapters::command::{Axis, KIND, Spec};
+use forge_adapters::python;
+use forge_api::job::{Job, TaskProgress};
+use forge_api::readable::{binary_bytes, counted, grouped};
+use serde::Deserialize;
+
+/// Maximum number of values that are shown of one axis.
+const VALUES_MAX: usize = 6;
+
+/// Returns the spec of a command job that was fetched with its details.
+pub fn spec(job: &Job) -> Option<Spec> {
+    Spec::deserialize(job.request.as_ref().filter(|_| job.kind == KIND)?.get("spec")?).ok()
+}
+
+/// The same for a Python job.
+pub fn python_spec(job: &Job) -> Option<python::Spec> {
+    python::Spec::deserialize(job.request.as_ref().filter(|_| job.kind == python::KIND)?.get("spec")?).ok()
+}
+
+/// Returns the settings that both kinds of jobs with tasks have.
+pub fn settings(job: &Job) -> Option<Spec> {
+    spec(job).or_else(|| Some(python_spec(job)?.settings()))
+}
+
+/// Formats what a Python job calls as `simulate (Python 3.12, 25 calls per task)`.
+pub fn function(spec: &python::Spec) -> String {
+    let batch = if spec.batch_size > 1 { format!(", {} calls per task", spec.batch_size) } else { String::new() };
+    format!("{} (Python {}{batch})", spec.name.as_deref().unwrap_or("unnamed"), spec.python)
+}
+
+pub fn command(spec: &Spec) -> String {
+    join(&spec.argv, " ", |word| shell_word(word).into_owned())
+}
+
+/// Formats the spec as options of `forge run`, omitting defaults and the input files.
+pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
+    let axis = |axis: &Axis| match axis {
+        Axis::Values { name, values } if values.len() > VALUES_MAX => {
+            format!("{name}={},…", values[..VALUES_MAX].join(","))
+        }
+        Axis::Values { name, values } => format!("{name}={}", values.join(",")),
+        Axis::Range { name, from, to, step: 1 } => format!("{name}={from}..{to}"),
+        Axis::Range { name, from, to, step } => format!("{name}={from}..{to}..{step}"),
+        Axis::Table { table } => {
+            join(job.inputs.iter().find(|input| input.digest == table.to_string()), "", |input| input.display_name())
+        }
+    };
+    let time_limit = humantime::format_duration(std::time::Duration::from_millis(spec.time_limit.0));
+    let mut options: Vec<(&str, String)> = spec.each.iter().map(|each| ("each", axis(each))).collect();
+    options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
+    // The values may be secrets, which should not appear on a shared screen.
+    options.extend(spec.env.keys().map(|name| ("env", name.clone())));
+    options.push(("time-limit", time_limit.to_string().replace(' ', "")));
+    options.extend((spec.retries > 0).then(|| ("retries", spec.retries.to_string())));
+    options.extend(spec.max_failures.map(|count| ("max-failures", count.to_string())));
+    options.extend(spec.max_memory.map(|bytes| ("max-memory", binary_bytes(bytes).replace(' ', ""))));
+    options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));
+    let flags = [("--network", spec.network), ("--deterministic", spec.deterministic)];
+    let options = options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value)));
+    options.chain(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.into())).collect()
+}
+
+/// Formats counts as `297 of 300 tasks succeeded, 2 failed, 1 running`.
+pub fn counts(tasks: &TaskProgress) -> String {
+    let reused = if tasks.reused > 0 { format!(" ({} reused)", grouped(tasks.reused)) } else { String::new() };
+    let others = [
+        (tasks.failed, "failed"),
+        (tasks.running, "running"),
+        (tasks.queued, "queued"),
+        (tasks.cancelled, "cancelled"),
+    ];
+    let others = others.into_iter().filter(|(count, _)| *count > 0);
+    let others = join(others, "", |(count, state)| format!(", {} {state}", grouped(count)));
+    format!("{} of {} succeeded{reused}{others}", grouped(tasks.succeeded), counted(tasks.total, "task"))
+}

@@ -1,0 +1,22 @@
+//! Why a job has failed, and what would help.
+
+use super::job_output::{self, Diagnosis};
+use super::{explain, tasks};
+use crate::session::Session;
+use crate::session::body::Body;
+use forge_api::job::Job;
+
+/// Asks the hub for what the job itself does not say. If that fails, the job's own error still stands.
+pub async fn of(session: &Session, job: &Job) -> Diagnosis {
+    // Tasks cannot be read as of an earlier time.
+    if job.tasks.is_some() && session.global.at.is_none() {
+        return tasks::diagnose(session, job).await.unwrap_or_default();
+    }
+    Diagnosis { help: explain::remedies(session, job).await, ..Diagnosis::default() }
+}
+
+/// Prints a job, with its diagnosis if the output is for a person.
+pub async fn print(session: &Session, job: &Body<Job>) {
+    let diagnosis = if session.global.output.is_table() { of(session, job).await } else { Diagnosis::default() };
+    job_output::print_with(session, job, diagnosis);
+}

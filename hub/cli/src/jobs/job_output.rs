@@ -1,0 +1,338 @@
+//! Human-readable views of jobs: the detail view, the list and the progress line.
+
+use super::command_output;
+use crate::arguments::spec_arguments;
+use crate::arguments::time::now;
+use crate::session::Session;
+use crate::session::body::Body;
+use crate::terminal::output::{self, Column, Format, NONE, column, field, join, text, wide, with_symbol};
+use forge_api::csv;
+use forge_api::job::{Job, JobResult, JobState};
+use forge_api::page::Page;
+use forge_api::readable::{about, ago, counted, credits, grouped, span};
+use forge_api::text::time;
+use forge_event::Timestamp;
+use serde::Serialize;
+use serde_json::Value;
+
+/// Line width at which parameters are wrapped.
+const WIDTH: usize = 100;
+
+/// What further requests have found out about a job, as lines of text.
+#[derive(Default)]
+pub struct Diagnosis {
+    /// The failed tasks, by cause.
+    pub failures: Vec<String>,
+    /// Whether `failures` make the job's own error redundant.
+    pub replaces_error: bool,
+    /// What an active job is doing or waiting for, in more detail than its waiting reason.
+    pub scheduling: Option<String>,
+    /// What to do next.
+    pub help: Vec<String>,
+}
+
+/// A job as of a point in time. Serializes as the job alone.
+#[derive(Serialize)]
+#[serde(transparent)]
+struct View {
+    job: Body<Job>,
+    #[serde(skip)]
+    now: Timestamp,
+    /// Omits the summary and digest, because the full result is printed next.
+    #[serde(skip)]
+    hide_result: bool,
+    #[serde(skip)]
+    diagnosis: Diagnosis,
+}
+
+impl View {
+    fn new(session: &Session, job: &Body<Job>) -> View {
+        View { job: job.clone(), now: session.client.as_of(), hide_result: false, diagnosis: Diagnosis::default() }
+    }
+
+    fn result(&self) -> Option<&JobResult> {
+        self.job.result.as_ref().filter(|_| !self.hide_result)
+    }
+}
+
+const DETAILS: &[Column<View>] = &[
+    field!("job", job.id),
+    column("name", |view| view.job.name.clone().unwrap_or_default()),
+    column("labels", labels),
+    field!("kind", job.kind),
+    column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
+    column("function", |view| join(command_output::python_spec(&view.job), "", |spec| command_output::function(&spec))),
+    column("packages", |view| {
+        wrapped(&command_output::python_spec(&view.job).and_then(|spec| spec.packages).unwrap_or_default())
+    }),
+    column("parameters", parameters),
+    column("inputs", inputs),
+    column("after", dependencies),
+    with_symbol(field!("state", job.state)),
+    column("waiting", |view| match view.diagnosis.scheduling {
+        Some(_) => String::new(),
+        None => join(&view.job.waiting_reason, "", |reason| reason.text.clone()),
+    }),
+    column("scheduling", |view| view.diagnosis.scheduling.clone().unwrap_or_default()),
+    column("result", |view| join(view.result(), "", summary)),
+    column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
+    column("failures", |view| view.diagnosis.failures.join("\n")),
+    column("help", |view| view.diagnosis.help.join("\n")),
+    column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
+    column("shards", |view| shards(&view.job)),
+    column("tasks", |view| {
+        join(view.job.tasks.filter(|tasks| tasks.total > 0), "", |tasks| command_output::counts(&tasks))
+    }),
+    column("per shard", |view| resources(&view.job, false)),
+    column("per task", |view| resources(&view.job, true)),
+    column("elapsed", |view| elapsed(&view.job, view.now)),
+    column("cost", |view| cost(&view.job)),
+    column("verification", |view| verification(&view.job)),
+    column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
+    field!("submitted", job.created_at),
+    wide(column("metadata", metadata)),
+    wide(field!("priority", job.priority)),
+    field!("project", job.project),
+    wide(field!("plan", job.plan_digest)),
+    wide(field!("last event", job.updated_index)),
+];
+
+const LIST: &[Column<View>] = &[
+    field!("ID", job.id),
+    field!("NAME", job.name),
+    field!("KIND", job.kind),
+    with_symbol(field!("STATE", job.state)),
+    column("PROGRESS", percent),
+    column("RESULT", |view| outcome(&view.job)),
+    column("CREDITS", |view| credits(&view.job.credits.spent)),
+    column("AGE", |view| ago(ms_since(&view.job.created_at, view.now))),
+    wide(column("LABELS", labels)),
+    wide(column("SHARDS", |view| format!("{}/{}", view.job.progress.verified, view.job.progress.planned))),
+    wide(field!("SUBMITTED", job.created_at)),
+    wide(field!("PROJECT", job.project)),
+];
+
+pub fn print(session: &Session, job: &Body<Job>) {
+    print_with(session, job, Diagnosis::default());
+}
+
+pub fn print_with(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) {
+    match session.global.output {
+        Format::Csv => output::out(&format!("{}{}", csv::JOB_HEADING, csv::job_row(job))),
+        format => output::object(format, &View { diagnosis, ..View::new(session, job) }, DETAILS),
+    }
+}
+
+/// Returns the detail view as names and values.
+pub fn rows(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) -> Vec<(String, String)> {
+    output::rows(session.global.output, &View { diagnosis, ..View::new(session, job) }, DETAILS)
+}
+
+/// Prints the detail view without the result's summary and digest.
+pub fn print_without_result(session: &Session, job: &Body<Job>) {
+    output::object(session.global.output, &View { hide_result: true, ..View::new(session, job) }, DETAILS);
+}
+
+pub fn print_list(session: &Session, page: &Page<Body<Job>>) {
+    if session.global.output == Format::Csv {
+        return output::out(&format!("{}{}", csv::JOB_HEADING, join(&page.data, "", |job| csv::job_row(job))));
+    }
+    let rows: Vec<View> = page.data.iter().map(|job| View::new(session, job)).collect();
+    output::list(session.global.output, page, &rows, LIST);
+}
+
+/// Formats the progress of an active job for a narrow terminal: `44/71 shards, elapsed 12 s, ETA 9 s`.
+pub fn progress_line(job: &Job) -> String {
+    // Whole seconds only, since tenths would flicker.
+    let elapsed = span(ms_since(&job.created_at, now()) / 1000 * 1000).replace(".0 s", " s");
+    let eta = join(eta(job), "", |eta| format!(", {eta}"));
+    if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
+        return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
+    }
+    if job.progress.planned == 0 {
+        return format!("not started, elapsed {elapsed}");
+    }
+    format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
+}
+
+fn percent(view: &View) -> String {
+    format!("{}%", view.job.progress.percent)
+}
+
+fn ms_since(at: &str, now: Timestamp) -> u64 {
+    time(at).map_or(0, |at| now.since(at).0)
+}
+
+fn eta(job: &Job) -> Option<String> {
+    job.progress.remaining_ms.filter(|_| !job.state.is_final()).map(|ms| format!("ETA {}", about(ms)))
+}
+
+fn elapsed(job: &Job, now: Timestamp) -> String {
+    if job.progress.planned == 0 {
+        return String::new();
+    }
+    let end = job.ended_at.as_ref().and_then(|at| time(at).ok()).unwrap_or(now);
+    format!("{}{}", span(ms_since(&job.created_at, end)), join(eta(job), "", |eta| format!(" ({eta})")))
+}
+
+fn shards(job: &Job) -> String {
+    let progress = &job.progress;
+    if progress.planned == 0 || job.tasks.is_some() {
+        return String::new();
+    }
+    let mut text = format!("{}/{} done", grouped(progress.verified), grouped(progress.planned));
+    if !job.state.is_final() && progress.running > 0 {
+        text += &format!(", {} running", grouped(progress.running));
+    }
+    if progress.failed_attempts > 0 {
+        text += &format!(", {}", counted(progress.failed_attempts, "failed attempt"));
+    }
+    if let Some(providers @ 2..) = job.result.as_ref().and_then(|result| result.providers) {
+        text += &format!(", across {providers} providers");
+    }
+    text
+}
+
+fn resources(job: &Job, has_tasks: bool) -> String {
+    join(job.shard_resources.filter(|_| job.tasks.is_some() == has_tasks), "", |resources| resources.to_string())
+}
+
+fn cost(job: &Job) -> String {
+    match (&*credits(&job.credits.spent), &*credits(&job.credits.escrow)) {
+        ("0", "0") => String::new(),
+        (spent, _) if job.state.is_final() => format!("{spent} credits"),
+        (spent, "0") => format!("{spent} credits so far"),
+        (spent, escrow) => format!("{spent} credits so far, {escrow} reserved"),
+    }
+}
+
+fn labels(view: &View) -> String {
+    join(&view.job.labels, " ", |(name, value)| format!("{name}={value}"))
+}
+
+/// Formats the spec as arguments for `forge submit` or `forge run`, omitting defaults.
+fn parameters(view: &View) -> String {
+    if let Some(spec) = command_output::settings(&view.job) {
+        return wrapped(&command_output::options(&view.job, &spec));
+    }
+    let spec = view.job.request.as_ref().and_then(|request| request.get("spec")).and_then(Value::as_object);
+    join(spec, "", |spec| wrapped(&spec_arguments::pairs(&view.job.kind, spec)))
+}
+
+fn inputs(view: &View) -> String {
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "deleted".into(), forge_api::readable::bytes);
+    let lines =
+        view.job.inputs.iter().map(|file| format!("{}: {} ({})", file.field, file.display_name(), size(file.bytes)));
+    crate::jobs::results::file_list(lines)
+}
+
+/// Formats the dependencies as values of `--after`.
+fn dependencies(view: &View) -> String {
+    let dependencies = view.job.after.iter().map(|dependency| match &dependency.folder {
+        Some(folder) if *folder != dependency.job => format!("{}={folder}", dependency.job),
+        _ => dependency.job.clone(),
+    });
+    wrapped(&dependencies.collect::<Vec<_>>())
+}
+
+/// Joins `words` into lines of at most [`WIDTH`] characters.
+fn wrapped(words: &[String]) -> String {
+    let (mut lines, mut length) = (String::new(), 0);
+    for word in words {
+        let chars = word.chars().count() + 1;
+        if length > 0 {
+            lines.push(if length + chars > WIDTH { '\n' } else { ' ' });
+            length = if length + chars > WIDTH { 0 } else { length };
+        }
+        lines += word;
+        length += chars;
+    }
+    lines
+}
+
+fn metadata(view: &View) -> String {
+    // The grid is only useful for drawing maps.
+    let fields = view.job.metadata.iter().flatten().filter(|(name, _)| *name != "grid");
+    join(fields, " ", |(name, value)| format!("{name}={}", text(value)))
+}
+
+fn summary(result: &JobResult) -> String {
+    let note = if result.standard_error.is_some() { " (standard error)" } else { "" };
+    join(&result.summary, "", |summary| format!("{summary}{note}"))
+}
+
+fn error(job: &Job) -> String {
+    join(&job.error, "", |error| match error.detail.is_empty() {
+        // This would only repeat the state.
+        true if job.state == JobState::Cancelled => String::new(),
+        true => error.code.clone(),
+        false => format!("{}: {}", error.code, error.detail),
+    })
+}
+
+/// Returns the result's summary or, failing that, why there is none.
+pub fn outcome(job: &Job) -> String {
+    let summary = job.result.as_ref().and_then(|result| match result.recalled_index {
+        Some(_) => Some("recalled".into()),
+        None => result.summary.clone(),
+    });
+    let error = job.error.as_ref().filter(|_| job.state != JobState::Cancelled).map(|error| error.code.clone());
+    let failed = job.tasks.filter(|tasks| tasks.failed > 0);
+    let failed = failed.map(|tasks| format!("{} of {} failed", grouped(tasks.failed), counted(tasks.total, "task")));
+    let waiting = job.waiting_reason.as_ref().map(|reason| reason.code.to_string());
+    summary.or(failed).or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
+}
+
+fn verification(job: &Job) -> String {
+    let wrong = job.wrong_results.filter(|count| *count > 0);
+    let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
+    // The tasks of a command are never computed twice.
+    let Some(result) = job.result.as_ref().filter(|_| job.tasks.is_none()) else { return wrong.unwrap_or_default() };
+    let checked = result.verification.spot_checked;
+    let total = checked + result.verification.structural;
+    let mut lines = vec![match checked {
+        0 => "plausibility checks only; no shards were spot-checked".into(),
+        _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, "shard")),
+    }];
+    lines.extend(wrong);
+    if result.skipped_checks > 0 {
+        lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));
+    }
+    // On a new hub, there have been too few spot checks for the bound to be informative.
+    let bound = result.error_bound.parse::<f64>().ok().filter(|bound| *bound <= 0.01 && checked < total);
+    if result.recalled_index.is_some() {
+        let reason = "recalled: contains unchecked results from an agent that was later proven wrong";
+        lines.insert(0, format!("{reason}\nrun it again with `forge job retry {}`", job.id));
+    } else if let Some(bound) = bound {
+        lines.push(format!("error rate on this hub: at most {:.2}% (95% confidence)", 100.0 * bound));
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_api::job::Progress;
+    use forge_event::{JobId, JobSubmitted};
+
+    #[test]
+    fn active_job_shows_an_eta_and_finished_job_stops_the_clock() {
+        let at = |text| time(text).expect("valid timestamp");
+        let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), at("2026-12-20T12:00:00Z"));
+        job.state = JobState::Running;
+        job.progress = Progress { planned: 71, verified: 44, running: 4, remaining_ms: Some(8300), ..job.progress };
+        let now = at("2026-12-20T12:00:12Z");
+        assert_eq!(shards(&job), "44/71 done, 4 running");
+        assert_eq!((elapsed(&job, now), outcome(&job)), ("12 s (ETA 9 s)".into(), "ETA 9 s".into()));
+        (job.state, job.ended_at) = (JobState::Succeeded, Some("2026-12-20T12:00:05Z".into()));
+        assert_eq!(elapsed(&job, now), "5.0 s");
+    }
+
+    #[test]
+    fn long_parameters_are_wrapped() {
+        let words: Vec<String> = (0..30).map(|n| format!("parameter={n}")).collect();
+        let lines = wrapped(&words);
+        assert!(lines.lines().count() > 1 && lines.lines().all(|line| line.len() <= WIDTH), "{lines}");
+        assert_eq!(lines.split_whitespace().count(), 30);
+    }
+}

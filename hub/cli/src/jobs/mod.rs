@@ -1,0 +1,11 @@
+//! Follows, shows and saves jobs that exist, with their tasks and sweeps.
+
+pub mod command_output;
+pub mod diagnosis;
+pub mod explain;
+pub mod job_output;
+pub mod results;
+pub mod sweep;
+pub mod tasks;
+pub mod wait_all;
+pub mod watch;

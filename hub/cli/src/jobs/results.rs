@@ -1,0 +1,118 @@
+//! Renders job results as text. `-o json` bypasses this and prints the document's exact bytes.
+
+use crate::session::client::{Client, Request};
+use crate::terminal::fail::Failure;
+use crate::terminal::output::text;
+use forge_adapters::results::report::{Content, Report, Table};
+use forge_api::file::{InputFile, output_name};
+use forge_api::job::Job;
+use forge_api::readable::bytes;
+use serde_json::Value;
+
+/// Width of the longest bar in a table, in characters.
+const BAR_CHARS: f64 = 30.0;
+const LISTED_FILES_MAX: usize = 10;
+
+/// Labels and their values, which may span several lines.
+type Lines = Vec<(String, String)>;
+
+/// Returns the report for `document`, the result of job `id`, and the job's inputs, which name some outputs.
+pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Report, Vec<InputFile>), Failure> {
+    let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    // An operator can ask for any project's job, and its files are blobs of that project.
+    client.select_project(&job.project);
+    let report = forge_api::report::of(&job, document).ok_or_else(|| {
+        Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
+            .with_fix("use the same version as the hub, or print the raw result with `-o json`")
+    })?;
+    Ok((report, job.inputs))
+}
+
+/// Puts each file on its own line, and abbreviates a long list.
+pub fn file_list(files: impl ExactSizeIterator<Item = String>) -> String {
+    let more = files.len().checked_sub(LISTED_FILES_MAX).filter(|more| *more > 0);
+    let lines = files.take(LISTED_FILES_MAX).chain(more.map(|more| format!("and {more} more")));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Lists a report's statistics, tables, files and warnings.
+pub fn describe(report: &Report, inputs: &[InputFile]) -> Lines {
+    let tables = report.sections.iter().filter_map(|section| match &section.content {
+        Content::Chart(_, table) | Content::Table(table) => Some((section.title.into(), aligned(table))),
+        Content::Heatmaps(_) | Content::TimeSeries(_) | Content::Video(_) => None,
+    });
+    let files =
+        report.files.iter().map(|one| format!("{} ({})", output_name(report, one, inputs), bytes(one.file.bytes)));
+    let rest = [("files".into(), file_list(files)), ("warnings".into(), report.warnings.join("\n"))];
+    let lines = report.statistics.iter().cloned().chain(tables).chain(rest).filter(|(_, value)| !value.is_empty());
+    lines.map(|(label, value)| (lower_case(label), value)).collect()
+}
+
+/// Converts a label from sentence case, leaving acronyms such as `AAL` intact.
+fn lower_case(mut label: String) -> String {
+    if label.chars().nth(1).is_some_and(char::is_lowercase) {
+        label.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+    }
+    label
+}
+
+fn aligned(table: &Table) -> String {
+    let header: Vec<String> = table.columns.iter().map(|name| lower_case((*name).into())).collect();
+    let rows = || std::iter::once(&header).chain(&table.rows);
+    let width = |column: usize| rows().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..header.len()).map(width).collect();
+    let longest = table.bars.iter().copied().fold(0.0, f64::max);
+    let bars = [0.0].iter().chain(&table.bars).map(|bar| "█".repeat((BAR_CHARS * bar / longest).round() as usize));
+    let lines = rows().zip(bars.chain(std::iter::repeat(String::new()))).map(|(row, bar)| {
+        let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
+            0 => format!("{cell:<width$}  "),
+            _ => format!("{cell:>width$}  "),
+        });
+        (cells.collect::<String>() + &bar).trim_end().to_owned()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Lists every field of a document at full precision, for `-o wide`.
+pub fn all_fields(document: &Value) -> Lines {
+    let fields = document.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    let shown = |value: &Value| match (value.get("value"), value.get("bits").and_then(Value::as_str)) {
+        (Some(number), Some(bits)) => format!("{number}    bits {bits}"),
+        _ => plain(value),
+    };
+    fields.map(|(name, value)| (name.clone(), shown(value))).collect()
+}
+
+/// Formats a nested value without the bits of floats. Each object in a list gets its own line.
+fn plain(value: &Value) -> String {
+    let is_record = |value: &Value| value.is_object() && value.get("bits").is_none();
+    match value {
+        Value::Array(items) => {
+            items.iter().map(plain).collect::<Vec<_>>().join(if items.iter().any(is_record) { "\n" } else { ", " })
+        }
+        Value::Object(fields) if is_record(value) => {
+            fields.iter().map(|(name, value)| format!("{name} {}", plain(value))).collect::<Vec<_>>().join("  ")
+        }
+        _ => text(value.get("value").unwrap_or(value)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_is_rendered_as_aligned_text() {
+        let mut report = Report::default();
+        report.statistic("Mean", "1.5");
+        report.statistic("AAL", "2");
+        let rows = [["0 to 2", "5"], ["2 to 10", "1,000"]].map(|row| row.map(String::from).to_vec()).to_vec();
+        let table = Table { columns: vec!["Bin", "Samples"], rows, bars: vec![1.0, 15.0] };
+        report.section("Histogram", Content::Table(table));
+        let digest = format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest");
+        report.file("C", "Output", "npy", (digest, 1_600_128).into());
+        let table = format!("bin      samples\n0 to 2         5  ██\n2 to 10    1,000  {}", "█".repeat(30));
+        let expected = [("mean", "1.5"), ("AAL", "2"), ("histogram", &table), ("files", "C.npy (1.6 MB)")];
+        assert_eq!(describe(&report, &[]), expected.map(|(label, value)| (label.into(), value.into())));
+    }
+}

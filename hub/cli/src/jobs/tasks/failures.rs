@@ -1,0 +1,156 @@
+//! The failures of a job's tasks by cause, and the command that retries them.
+
+use super::log_reader::{LogReader, text};
+use super::rows;
+use crate::jobs::job_output::Diagnosis;
+use crate::jobs::{command_output, explain};
+use crate::session::Session;
+use crate::session::client::Request;
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{self, join};
+use forge_api::job::{Job, JobState};
+use forge_api::readable::{counted, credits};
+use forge_api::task::{Cause, FailureGroup, Task, advice};
+use forge_api::task_log::LogStream;
+use owo_colors::Style;
+use std::time::Duration;
+
+/// Maximum number of causes that are shown, and of tasks that are named for each.
+const GROUPS_MAX: usize = 8;
+const EXAMPLES_MAX: usize = 5;
+/// How much of the end of stderr is shown for each cause.
+const EXCERPT_BYTES_MAX: u64 = 1024;
+const EXCERPT_LINES_MAX: usize = 3;
+
+/// Prints the counts and the diagnosis below a table of tasks: to stderr, unless the format is JSON.
+pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
+    if session.global.output.is_json() {
+        return Ok(());
+    }
+    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
+    let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
+    let state = match job.state {
+        // The counts say so.
+        JobState::Succeeded => String::new(),
+        state if state.is_final() => format!(" {state}"),
+        state => format!(" is {state}"),
+    };
+    output::err(&format!("{id}{state}{counts}; {} credits", credits(&job.credits.spent)));
+    let Diagnosis { failures, replaces_error, help, .. } = diagnose(session, job).await?;
+    if let Some(error) = job.error.as_ref().filter(|_| !replaces_error && job.state != JobState::Cancelled) {
+        output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
+    }
+    failures.iter().for_each(|line| output::err(&format!("  {line}")));
+    help.iter().for_each(|line| output::styled(Style::new().green(), "help:", &format!(" {line}")));
+    Ok(())
+}
+
+/// Groups a job's failed tasks by cause, each with the end of one task's stderr, and says what to do next.
+pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure> {
+    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
+    let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
+    let (mut failures, mut help, mut examples) = (Vec::new(), Vec::new(), Vec::new());
+    for group in groups.iter().take(GROUPS_MAX) {
+        failures.push(heading(group));
+        help.extend(fix(job, group.cause));
+        let Some(first) = group.tasks.first() else { continue };
+        let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
+        let mut excerpt = end_of_stderr(session, id, &task).await?;
+        // A traceback ends with the exception, which is in the heading.
+        excerpt.pop_if(|line| group.cause == Cause::Exception && group.detail.ends_with(line.as_str()));
+        failures.extend(excerpt.iter().map(|line| format!("  | {line}")));
+        examples.push(task);
+    }
+    let shown: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
+    if tasks.failed > shown {
+        failures.push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
+    }
+    if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
+        help.push(format!("read their output: forge job logs {id} --failed"));
+    }
+    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == forge_projections::jobs::Failure::TASKS);
+    if job.state == JobState::Failed && !is_own_error {
+        // Something else has stopped the job, such as its deadline.
+        help.extend(explain::remedies(session, job).await);
+    } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
+        let limits = larger_limits(job, &examples);
+        help.push(format!("run what did not succeed: forge job retry {id} --failed{limits} --wait"));
+        if groups.iter().any(|group| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception)) {
+            help.push(match command_output::python_spec(job) {
+                Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
+                None => "add `--input FILE` for each file that you have changed since".into(),
+            });
+        }
+    }
+    // Failed tasks speak for themselves, unless they have stopped the others.
+    let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
+    Ok(Diagnosis { failures, replaces_error, help, scheduling: None })
+}
+
+/// Returns what helps against a cause, unless the task's own message or the retry command already shows it.
+pub fn fix(job: &Job, cause: Cause) -> Option<String> {
+    let is_needed = matches!(cause, Cause::MissingOutput | Cause::UnsafeOutput | Cause::TooManyOutputs | Cause::Lost);
+    let (first, rest) = advice(job, cause).trim_end_matches('.').split_at_checked(1).filter(|_| is_needed)?;
+    Some(first.to_lowercase() + rest)
+}
+
+/// Formats a group as `2 tasks (3, 17): exited with code 1`.
+fn heading(group: &FailureGroup) -> String {
+    let named = join(group.tasks.iter().take(EXAMPLES_MAX), ", ", ToString::to_string);
+    let more = if group.count > group.tasks.len().min(EXAMPLES_MAX) as u64 { ", …" } else { "" };
+    let detail = output::escaped_line(&group.detail);
+    match group.count {
+        1 => format!("task {named}: {detail}"),
+        count => format!("{} ({named}{more}): {detail}", counted(count, "task")),
+    }
+}
+
+async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<String>, Failure> {
+    let Some(bytes) = task.stderr_bytes.filter(|bytes| *bytes > 0) else { return Ok(Vec::new()) };
+    let mut reader = LogReader::new(id, task.task, LogStream::Stderr);
+    reader.seek(bytes.saturating_sub(EXCERPT_BYTES_MAX));
+    let end = text(&reader.next(&session.client).await?.bytes);
+    let lines: Vec<&str> = end.lines().filter(|line| !line.trim().is_empty()).collect();
+    Ok(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].iter().map(ToString::to_string).collect())
+}
+
+/// Returns the options that double the limits which these tasks have exceeded.
+fn larger_limits(job: &Job, tasks: &[Task]) -> String {
+    let size = |bytes: u64| match bytes.saturating_mul(2).div_ceil(1 << 20) {
+        mib if mib.is_multiple_of(1024) => format!("{}GiB", mib / 1024),
+        mib => format!("{mib}MiB"),
+    };
+    let option = |task: &Task| match task.cause? {
+        Cause::OutOfMemory => Some(format!(" --memory {}", size(task.memory_limit_bytes?))),
+        Cause::OutOfDisk => Some(format!(" --disk {}", size(job.shard_resources?.scratch_bytes))),
+        Cause::Timeout => {
+            let ms = command_output::settings(job)?.time_limit.0;
+            let doubled = humantime::format_duration(Duration::from_millis(ms.saturating_mul(2)));
+            Some(format!(" --time-limit {}", doubled.to_string().replace(' ', "")))
+        }
+        _ => None,
+    };
+    let mut options: Vec<String> = tasks.iter().filter_map(option).collect();
+    options.sort();
+    options.dedup_by(|one, other| one.split(' ').nth(1) == other.split(' ').nth(1));
+    options.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::command::{KIND, Spec};
+    use forge_event::{DurationMs, JobId, JobSubmitted, Timestamp};
+    use serde_json::json;
+
+    #[test]
+    fn retry_doubles_the_limits_that_were_exceeded() {
+        let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
+        let spec = Spec { time_limit: DurationMs(45 * 60_000), ..Spec::default() };
+        (job.kind, job.request) = (KIND.into(), json!({"spec": spec}).as_object().cloned());
+        let task = |cause| Task { cause: Some(cause), memory_limit_bytes: Some(1 << 30), ..Task::default() };
+        let tasks = [Cause::Timeout, Cause::Exit, Cause::OutOfMemory].map(task);
+        assert_eq!(larger_limits(&job, &tasks), " --memory 2GiB --time-limit 1h30m");
+        assert_eq!(larger_limits(&job, &tasks[1..2]), "");
+    }
+}

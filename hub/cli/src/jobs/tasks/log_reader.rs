@@ -1,0 +1,70 @@
+//! Reads one stream of a task, whether it is running or has finished. Any node can continue where another one stopped.
+
+use crate::session::client::{Client, Request, path};
+use crate::terminal::fail::{Failure, OTHER};
+use forge_api::task_log::{LogChunk, LogStream};
+
+pub struct LogReader {
+    path: String,
+    offset: u64,
+    /// The attempt that `offset` refers to.
+    attempt: Option<u16>,
+}
+
+/// The next bytes of a stream.
+#[derive(Default)]
+pub struct Part {
+    pub bytes: Vec<u8>,
+    /// How many bytes before these were not kept.
+    pub omitted_bytes: u64,
+    /// Whether these are the first bytes of a new attempt.
+    pub is_restart: bool,
+    /// Whether more can be read at once.
+    pub has_more: bool,
+    /// Whether nothing will ever follow.
+    pub is_complete: bool,
+    /// How much the program is known to have written.
+    pub written_bytes: u64,
+}
+
+impl LogReader {
+    pub fn new(job: &str, task: u32, stream: LogStream) -> LogReader {
+        LogReader {
+            path: format!("/v1/jobs/{job}/tasks/{task}/log?stream={}", stream.name()),
+            offset: 0,
+            attempt: None,
+        }
+    }
+
+    pub fn seek(&mut self, offset: u64) {
+        self.offset = offset;
+    }
+
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    pub async fn next(&mut self, client: &Client) -> Result<Part, Failure> {
+        let query = [("offset", Some(self.offset.to_string())), ("attempt", self.attempt.map(|n| n.to_string()))];
+        let chunk: LogChunk = client.json(Request::get(path(&self.path, &query))).await?;
+        let malformed = || Failure::new(OTHER, "invalid-response", "invalid response from the hub: malformed log");
+        let bytes = chunk.bytes().ok_or_else(malformed)?;
+        // Without progress, asking again at once would be a busy loop.
+        let has_more = chunk.has_more() && (!bytes.is_empty() || chunk.omitted_bytes > 0);
+        (self.offset, self.attempt) = (chunk.next_offset, chunk.attempt);
+        let LogChunk { omitted_bytes, written_bytes, restarted: is_restart, complete: is_complete, .. } = chunk;
+        Ok(Part { bytes, omitted_bytes, is_restart, has_more, is_complete, written_bytes })
+    }
+}
+
+/// Decodes a log for display. Colors are removed, and each redraw of a progress bar becomes a line.
+pub fn text(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    // Line by line, so that an unterminated escape sequence cannot hide the rest.
+    text.split_inclusive('\n')
+        .map(|line| match line.strip_suffix('\n') {
+            Some(line) => format!("{}\n", anstream::adapter::strip_str(line)),
+            None => anstream::adapter::strip_str(line).to_string(),
+        })
+        .collect()
+}

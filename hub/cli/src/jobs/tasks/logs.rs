@@ -1,0 +1,284 @@
+//! `forge job logs` for a command job: what its tasks have printed.
+
+use super::log_reader::{LogReader, Part, text};
+use super::rows::{JsonList, Pages};
+use crate::jobs::watch;
+use crate::session::Session;
+use crate::session::client::{Client, Request};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, escaped_line, join};
+use forge_api::job::Job;
+use forge_api::page::{LIMIT_MAX, Page};
+use forge_api::readable::bytes;
+use forge_api::task::{Task, TaskState};
+use forge_api::task_log::LogStream;
+use futures::future::try_join_all;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The pause between two reads of the running tasks.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of running tasks that are followed, which keeps the request rate within the hub's default limit.
+const LIVE_TASKS_MAX: usize = 100;
+/// Number of tasks that are read concurrently.
+const READS_MAX: usize = 16;
+/// A line that is still incomplete at this length is split.
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// Maximum length of the parameters in a line's prefix.
+const PREFIX_CHARS_MAX: usize = 40;
+
+/// Which logs to print.
+pub struct Selection {
+    pub task: Option<u32>,
+    pub follow: bool,
+    pub failed_only: bool,
+    /// Whether all tasks are printed the way a single one is.
+    pub raw: bool,
+}
+
+pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandResult {
+    let format = session.global.output;
+    // Like events, lines that never end cannot be one document.
+    let list_format = if selection.follow { output::Format::Ndjson } else { format };
+    let style = match (format.is_json(), selection.raw || selection.task.is_some()) {
+        (true, _) => Style::Json(JsonList::new(list_format)),
+        (false, true) => Style::Plain,
+        (false, false) => Style::Prefixed,
+    };
+    let mut printer = Printer { session, job: &job.id, style, is_empty: true };
+    let state = selection.failed_only.then_some(TaskState::Failed);
+    match selection.task {
+        Some(task) => printer.one(task, selection.follow).await?,
+        None if selection.follow => printer.follow(state).await?,
+        None => {
+            // Without prefixes, nothing else shows that tasks are missing.
+            let is_complete = job.state.is_final() && job.tasks.is_none_or(|tasks| tasks.cancelled == 0);
+            if selection.raw && !is_complete {
+                output::warn(&format!("not all tasks of {} have finished, so the output is incomplete", job.id));
+            }
+            let mut pages = Pages::new(&job.id, state);
+            while let Some(tasks) = pages.next::<Task>(&session.client).await? {
+                printer.whole(&tasks, &mut BTreeMap::new()).await?;
+            }
+        }
+    }
+    match printer.style {
+        Style::Json(list) => list.finish(""),
+        _ if printer.is_empty => output::err(&format!("no logs: nothing has been printed in {}", job.id)),
+        _ => {}
+    }
+    Ok(0)
+}
+
+enum Style {
+    /// The bytes as they are, on the stream that they were written to.
+    Plain,
+    /// Both streams on stdout, with the task before each line.
+    Prefixed,
+    Json(JsonList),
+}
+
+/// The position in both streams of a task.
+struct TaskLog {
+    task: u32,
+    /// The task's number and parameters.
+    label: String,
+    streams: [StreamLog; 2],
+}
+
+struct StreamLog {
+    stream: LogStream,
+    reader: LogReader,
+    /// The size of the stream, once the task has finished.
+    end: Option<u64>,
+    /// The start of a line.
+    partial: Vec<u8>,
+}
+
+impl TaskLog {
+    fn new(job: &str, task: &Task) -> TaskLog {
+        let mut params =
+            escaped_line(&join(&task.params, "", |(name, value)| format!(" {name}={}", output::text(value))));
+        output::abbreviate(&mut params, PREFIX_CHARS_MAX);
+        let log = |stream| StreamLog {
+            stream,
+            reader: LogReader::new(job, task.task, stream),
+            end: None,
+            partial: Vec::new(),
+        };
+        TaskLog { task: task.task, label: format!("{}{params}", task.task), streams: LogStream::ALL.map(log) }
+    }
+
+    /// Reads the next part of each stream. A stream that is known to be empty costs no request.
+    async fn read(&mut self, client: &Client) -> Result<Vec<Part>, Failure> {
+        let parts = self.streams.iter_mut().map(async |log| match log.end {
+            Some(0) => Ok(Part::default()),
+            _ => log.reader.next(client).await,
+        });
+        try_join_all(parts).await
+    }
+}
+
+impl StreamLog {
+    /// Adds bytes, and returns the lines that they complete. With `flush`, an incomplete line counts too.
+    fn lines(&mut self, bytes: &[u8], flush: bool) -> Vec<String> {
+        self.partial.extend_from_slice(bytes);
+        let complete = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let end = if flush || self.partial.len() - complete > LINE_BYTES_MAX { self.partial.len() } else { complete };
+        let lines = text(&self.partial[..end]).lines().map(String::from).collect();
+        self.partial.drain(..end);
+        lines
+    }
+}
+
+struct Printer<'a> {
+    session: &'a Session,
+    job: &'a str,
+    style: Style,
+    is_empty: bool,
+}
+
+impl Printer<'_> {
+    async fn one(&mut self, task: u32, follow: bool) -> Result<(), Failure> {
+        let mut log = TaskLog::new(self.job, &Task { task, ..Task::default() });
+        loop {
+            let parts = log.read(&self.session.client).await?;
+            let is_complete = parts.iter().all(|part| part.is_complete);
+            if self.print(&mut log, parts, !follow || is_complete) {
+                continue;
+            } else if !follow || is_complete {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Prints the tasks in the order in which they finish, and the running ones as they go, until the job has ended.
+    async fn follow(&mut self, state: Option<TaskState>) -> Result<(), Failure> {
+        let (client, mut finished) = (&self.session.client, Pages::finished(self.job, state));
+        let (mut live, mut has_warned) = (BTreeMap::new(), false);
+        let running = format!("/v1/jobs/{}/tasks?state=running&limit={LIVE_TASKS_MAX}", self.job);
+        while let Some(tasks) = finished.next::<Task>(client).await? {
+            self.whole(&tasks, &mut live).await?;
+            let mut has_more = tasks.len() == LIMIT_MAX;
+            if state.is_none() {
+                let page: Page<Task> = client.json(Request::get(&running)).await?;
+                if page.data.len() == LIVE_TASKS_MAX && page.next_page_token.is_some() && !has_warned {
+                    let note = format!("following {LIVE_TASKS_MAX} running tasks; the others appear when they finish");
+                    output::note(self.session.global.output, &note);
+                    has_warned = true;
+                }
+                for tasks in page.data.chunks(READS_MAX) {
+                    for (mut log, parts) in self.read(tasks, &mut live).await? {
+                        has_more |= self.print(&mut log, parts, false);
+                        live.insert(log.task, log);
+                    }
+                }
+            }
+            if !has_more {
+                watch::poll_once(self.session, self.job, POLL_INTERVAL).await?;
+            }
+        }
+        for log in live.values_mut() {
+            self.print(log, vec![Part::default(), Part::default()], true);
+        }
+        Ok(())
+    }
+
+    /// Prints what there is of these tasks, one after the other, and continues those that are `live`.
+    async fn whole(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
+        let has_started = |task: &&Task| !matches!(task.state, TaskState::Queued | TaskState::Cancelled);
+        let tasks: Vec<Task> = tasks.iter().filter(has_started).cloned().collect();
+        for tasks in tasks.chunks(READS_MAX) {
+            for (task, (mut log, mut parts)) in tasks.iter().zip(self.read(tasks, live).await?) {
+                // A running task may print faster than it can be read, so its end is what it has printed by now.
+                let ends: Vec<u64> = parts.iter().map(|part| part.written_bytes).collect();
+                let is_behind =
+                    |log: &TaskLog| log.streams.iter().zip(&ends).any(|(log, end)| log.reader.offset() < *end);
+                while self.print(&mut log, parts, true) && is_behind(&log) {
+                    parts = log.read(&self.session.client).await?;
+                }
+                if let Some(detail) = &task.detail {
+                    self.notice(&log, &format!("failed: {detail}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the next parts of several tasks, taking their positions out of `live`.
+    async fn read(
+        &self,
+        tasks: &[Task],
+        live: &mut BTreeMap<u32, TaskLog>,
+    ) -> Result<Vec<(TaskLog, Vec<Part>)>, Failure> {
+        let client = &self.session.client;
+        let reads = tasks.iter().map(|task| {
+            let mut log = live.remove(&task.task).unwrap_or_else(|| TaskLog::new(self.job, task));
+            (log.streams[0].end, log.streams[1].end) = (task.stdout_bytes, task.stderr_bytes);
+            async move { log.read(client).await.map(|parts| (log, parts)) }
+        });
+        try_join_all(reads).await
+    }
+
+    /// Prints one part of each stream, and returns whether there is more to read at once.
+    ///
+    /// An incomplete line, such as a prompt or a progress bar, is printed if this `is_last` or nothing has followed it.
+    fn print(&mut self, log: &mut TaskLog, parts: Vec<Part>, is_last: bool) -> bool {
+        for (at, part) in parts.iter().enumerate() {
+            let name = log.streams[at].stream.name();
+            if part.is_restart {
+                self.write(log, at, &[], true);
+                self.notice(log, &format!("the task was run again, and its {name} starts over"));
+            }
+            if part.omitted_bytes > 0 {
+                self.write(log, at, &[], true);
+                self.notice(log, &format!("log truncated: {} of {name} omitted", bytes(part.omitted_bytes)));
+            }
+            self.write(log, at, &part.bytes, part.bytes.is_empty() || (is_last && !part.has_more));
+        }
+        parts.iter().any(|part| part.has_more)
+    }
+
+    fn write(&mut self, log: &mut TaskLog, at: usize, bytes: &[u8], flush: bool) {
+        self.is_empty &= bytes.is_empty();
+        let (task, label, log) = (log.task, &log.label, &mut log.streams[at]);
+        let stream = log.stream;
+        match &mut self.style {
+            Style::Plain if stream == LogStream::Stdout => output::raw(bytes),
+            Style::Plain => output::raw_err(bytes),
+            Style::Prefixed => {
+                let marker = if stream == LogStream::Stderr { " stderr" } else { "" };
+                output::out(&join(log.lines(bytes, flush), "", |line| format!("[{label}{marker}] {line}\n")));
+            }
+            Style::Json(list) => {
+                let item = |line: String| json!({"task": task, "stream": stream, "line": line}).to_string();
+                list.extend(log.lines(bytes, flush).into_iter().map(item));
+            }
+        }
+    }
+
+    /// Prints something that forge has to say about a task.
+    fn notice(&mut self, log: &TaskLog, text: &str) {
+        self.is_empty = false;
+        match &mut self.style {
+            Style::Plain => output::warn(&format!("task {}: {}", log.task, escaped_line(text))),
+            Style::Prefixed => output::out(&format!("[{} forge] {}\n", log.label, escaped_line(text))),
+            Style::Json(list) => list.extend([json!({"task": log.task, "stream": "forge", "line": text}).to_string()]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_and_characters_may_span_chunks() {
+        let [mut log, _] = TaskLog::new("j1", &Task::default()).streams;
+        assert_eq!(log.lines(b"one\r\n\n\x1b[31mtw\xc3", false), ["one", ""]);
+        assert_eq!(log.lines(b"\xb6\x1b[0m\n\x1b]0;title\n10%\r20%", false), ["twö", ""]);
+        assert_eq!(log.lines(b"", true), ["10%", "20%"]);
+    }
+}

@@ -1,0 +1,72 @@
+//! The tasks of a `command` or `python` job: their table, logs and files. `forge run` and `forge job` share all of it.
+
+mod failures;
+mod folder;
+mod log_reader;
+pub mod logs;
+mod resources;
+mod rows;
+mod save;
+mod table;
+
+pub use failures::{diagnose, fix};
+pub use log_reader::LogReader;
+pub use resources::{Resources, size};
+pub use save::{Existing, Save};
+pub use table::print as print_rows;
+
+use super::command_output;
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, OTHER, exit_of_state};
+use crate::terminal::output::{self, Format};
+use forge_api::job::Job;
+use forge_api::task::TaskState;
+use std::path::Path;
+
+/// Prints the table of a job that has finished, saves its outputs and explains its failures. The exit code reflects its
+/// state.
+pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> CommandResult {
+    let format = session.global.output;
+    if format != Format::Id {
+        table::print(session, job, false).await?;
+    }
+    let saved = match save {
+        Some(save) => save.all(session, &job.id, TaskState::Succeeded).await,
+        None => {
+            hint_at_outputs(format, job);
+            Ok(())
+        }
+    };
+    failures::print(session, job).await?;
+    saved.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
+}
+
+/// `forge job result`, which shows whatever there is so far, whichever state the job is in.
+pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Option<&Path>) -> CommandResult {
+    let save = save.map(|folder| Save::new(folder, Existing::Keep)).transpose()?;
+    table::print(session, job, failed_only).await?;
+    failures::print(session, job).await?;
+    match save {
+        Some(save) => {
+            save.all(session, &job.id, if failed_only { TaskState::Failed } else { TaskState::Succeeded }).await?
+        }
+        None => hint_at_outputs(session.global.output, job),
+    }
+    Ok(0)
+}
+
+fn hint_at_outputs(format: Format, job: &Job) {
+    if has_outputs(job) && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
+        output::hint(format, &format!("download the output files with `forge job result {} --save DIR`", job.id));
+    }
+    if job.kind == forge_adapters::python::KIND && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
+        output::hint(
+            format,
+            &format!("get the values in Python with `forge_hub.Client().job(\"{}\").result()`", job.id),
+        );
+    }
+}
+
+fn has_outputs(job: &Job) -> bool {
+    command_output::spec(job).is_some_and(|spec| !spec.outputs.is_empty())
+}

@@ -1,0 +1,211 @@
+//! Waiting for a job and following event streams. Progress goes to stderr, results to stdout.
+
+use super::{diagnosis, job_output, tasks};
+use crate::session::Session;
+use crate::session::body::{self, Body};
+use crate::session::client::Request;
+use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
+use crate::terminal::output::{self, Column, Format, column, field, join, text, wide};
+use crate::terminal::progress::Progress;
+use eventsource_stream::Eventsource;
+use forge_api::event::CloudEvent;
+use forge_api::event_text::describe;
+use forge_api::job::{Job, JobState};
+use futures::StreamExt;
+use serde_json::{Map, Value};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum duration of one long poll.
+pub const LONG_POLL: Duration = Duration::from_secs(20);
+/// Idle timeout for an event stream. The hub sends a heartbeat every 15 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Interval between progress bar updates.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Strings without spaces are truncated in tables beyond this length, which leaves digests intact.
+const WORD_BYTES_MAX: usize = 96;
+/// Number of characters kept of a truncated string.
+const TRUNCATED_CHARS: usize = 32;
+
+pub const EVENT_COLUMNS: &[Column<CloudEvent>] = &[
+    field!("INDEX", id),
+    field!("TIME", time),
+    wide(column("TYPE", |event| event.name().into())),
+    field!("SUBJECT", subject),
+    wide(field!("API KEY", authid)),
+    column("DESCRIPTION", sentence),
+    wide(column("DATA", |event| shortened(&event.data).to_string())),
+];
+
+/// Describes an event as the dashboard does.
+fn sentence(event: &CloudEvent) -> String {
+    describe(event) + &join(&event.authid, "", |key| format!(" (by API key {key})"))
+}
+
+/// Truncates long opaque strings, such as hex-encoded documents.
+fn shortened(data: &Value) -> Value {
+    match data {
+        Value::String(text) if text.len() > WORD_BYTES_MAX && !text.contains(' ') => {
+            let front: String = text.chars().take(TRUNCATED_CHARS).collect();
+            format!("{front}… ({} characters)", text.chars().count()).into()
+        }
+        Value::Array(items) => items.iter().map(shortened).collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(name, value)| (name.clone(), shortened(value))).collect::<Map<_, _>>().into()
+        }
+        other => other.clone(),
+    }
+}
+
+/// Prints an event as one line.
+pub fn print_event(format: Format, event: &Body<CloudEvent>) {
+    let CloudEvent { id, time, subject, data, .. } = &**event;
+    let (name, subject) = (event.name(), text(subject));
+    let line = match format {
+        Format::Json | Format::Ndjson => return output::json(event),
+        Format::Id => id.clone(),
+        Format::Table => format!("{id:>7}  {time}  {subject:<8} {}", sentence(event)),
+        Format::Wide | Format::Csv => {
+            format!("{id:>7}  {time}  {name:<22} {subject:<8} {}  {}", sentence(event), shortened(data))
+        }
+    };
+    output::out(&format!("{}\n", output::escaped_line(&line)));
+}
+
+/// Waits until a job finishes or the command times out, then prints the job. The exit code reflects its state.
+pub async fn wait(session: &Session, id: &str) -> CommandResult {
+    let job = until_finished(session, id).await?;
+    diagnosis::print(session, &job).await;
+    exit_of_state(job.state).ok_or_else(|| timed_out(id))
+}
+
+/// Waits for a job and prints it or, if it is a command, the table of its tasks.
+pub async fn finish(session: &Session, id: &str) -> CommandResult {
+    let job = until_finished(session, id).await?;
+    if job.tasks.is_some() && session.global.output != Format::Id {
+        return tasks::finish(session, &job, None).await;
+    }
+    diagnosis::print(session, &job).await;
+    exit_of_state(job.state).ok_or_else(|| timed_out(id))
+}
+
+pub fn timed_out(id: &str) -> Failure {
+    Failure::new(TIMED_OUT, "wait-timed-out", format!("timed out waiting for {id}; the job is still active"))
+}
+
+/// Shows progress until a job finishes or the command times out, and returns the job's latest state.
+pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
+    let mut progress = Progress::new(session.global.output);
+    // Only a progress bar needs frequent updates.
+    let poll = if progress.has_bar() { POLL_INTERVAL } else { LONG_POLL };
+    let job = tokio::select! { biased;
+        _ = tokio::signal::ctrl_c() => None,
+        job = poll_until_finished(session, id, poll, |job| show_progress(&mut progress, job)) => Some(job),
+    };
+    progress.clear();
+    job.unwrap_or_else(|| Err(detached(session, id)))
+}
+
+/// Long-polls a job, for at most `poll` per request, until it finishes or the command times out.
+pub async fn poll_until_finished(
+    session: &Session,
+    id: &str,
+    poll: Duration,
+    mut on_update: impl FnMut(&Job),
+) -> Result<Body<Job>, Failure> {
+    let deadline = session.client.deadline();
+    loop {
+        let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
+        let job = poll_once(session, id, poll).await?;
+        on_update(&job);
+        if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
+            return Ok(job.without_field("meta"));
+        }
+    }
+}
+
+/// Returns a job as soon as it has finished, or as it is after `wait`.
+pub async fn poll_once(session: &Session, id: &str, wait: Duration) -> Result<Body<Job>, Failure> {
+    let path = match wait.is_zero() {
+        true => format!("/v1/jobs/{id}"),
+        false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),
+    };
+    session.client.json(Request { wait, ..Request::get(path) }).await
+}
+
+/// Prints a job's events as JSON until it finishes.
+pub async fn watch(session: &Session, id: &str) -> CommandResult {
+    let path = format!("/v1/jobs/{id}/events?until=terminal");
+    let mut print = |event: &Body<CloudEvent>| output::json(event);
+    tokio::select! { biased;
+        _ = tokio::signal::ctrl_c() => return Err(detached(session, id)),
+        done = events(session, &path, &mut print) => { done?; }
+    }
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    Ok(exit_of_state(job.state).unwrap_or(OTHER))
+}
+
+/// Handles Ctrl-C while following a job.
+fn detached(session: &Session, id: &str) -> Failure {
+    if !session.global.output.is_json() {
+        output::err(&format!(
+            "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge job cancel {id}`"
+        ));
+    }
+    Failure::silent(INTERRUPTED)
+}
+
+/// Passes each event to `handle` until the hub closes the stream. Resumes on another node if the connection drops.
+pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> CommandResult {
+    let mut last: Option<String> = None;
+    loop {
+        let bytes = session.client.stream(path, "text/event-stream", last.as_deref(), IDLE_TIMEOUT).await?;
+        let mut stream = bytes.eventsource();
+        while let Some(Ok(event)) = stream.next().await {
+            match event.event.as_str() {
+                "end" => return Ok(0),
+                "bye" => break,
+                _ => {}
+            }
+            if let Ok(body) = body::parse(event.data.as_bytes()) {
+                last = Some(event.id.clone());
+                handle(&body);
+            }
+        }
+        if session.global.verbose {
+            output::err("connection lost; reconnecting");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn show_progress(progress: &mut Progress, job: &Job) {
+    if exit_of_state(job.state).is_some() {
+        return;
+    }
+    let status = match (&job.waiting_reason, job.state) {
+        (Some(reason), state) => format!("  {state}: {}", reason.text),
+        (None, JobState::Running) => String::new(),
+        (None, state) => format!("  {state}"),
+    };
+    // Unlike the shard counts, the hub's percentage includes stages that have not been planned yet.
+    progress.show_line(job.progress.percent, &job.id, &format!("{}{status}", job_output::progress_line(job)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn long_opaque_strings_are_truncated_but_digests_and_prose_are_not() {
+        let digest = format!("blake3:{}", "0".repeat(64));
+        let detail = "why it failed ".repeat(20);
+        let data = json!({"digest": digest, "detail": detail, "document": "7b".repeat(400), "shards": [[0, 7]]});
+        let shown = shortened(&data);
+        assert_eq!(shown["detail"], data["detail"]);
+        assert_eq!((&shown["digest"], &shown["shards"]), (&data["digest"], &data["shards"]));
+        assert_eq!(shown["document"], format!("{}… (800 characters)", "7b".repeat(16)));
+    }
+}

@@ -1,0 +1,130 @@
+//! `forge log verify` and `forge log replay`, which work on an export and need no hub.
+
+use super::export_file::ExportFile;
+use crate::terminal::fail::{CommandResult, Failure, VERIFICATION};
+use crate::terminal::output::{self, Format, join};
+use forge_adapters::Registry;
+use forge_api::readable::counted;
+use forge_event::{Digest, EventIndex};
+use forge_projections::replay::{FaultCode, Options, Report, Verifier};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The state that `forge log replay` reports in addition to the verification result.
+#[derive(Default, Deserialize)]
+pub struct FinalState {
+    /// Result digests by job ID.
+    pub jobs: BTreeMap<String, String>,
+    balances: BTreeMap<String, String>,
+    state_digest: String,
+}
+
+impl FinalState {
+    pub fn of(report: &Report) -> FinalState {
+        serde_json::from_str(&report.replay_json()).expect("a replay report contains the final state")
+    }
+}
+
+fn describe(report: &Report) -> Vec<(&'static str, String)> {
+    if let Some(fault) = &report.fault {
+        return vec![
+            ("log", format!("✗ invalid at event {}: {}", fault.index, fault.detail)),
+            ("error", fault.code.to_string()),
+            ("last valid event", fault.last_good_index.to_string()),
+        ];
+    }
+    let head = &report.world.head;
+    let checked =
+        [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
+    let start = &report.start;
+    // A range, not a count, because a recovery skips indices.
+    let events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
+    let snapshot = (start.events > 0).then(|| format!(", replayed from the snapshot at event {}", start.events));
+    let mut lines = vec![
+        ("log", "✓ valid".into()),
+        ("cluster", report.world.genesis.hex()),
+        ("time span", format!("{} to {}", report.first_at.unwrap_or(report.world.at), report.world.at)),
+        ("events", events + &snapshot.unwrap_or_default()),
+        ("decisions", format!("{} re-derived, all match", report.rederived)),
+        ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
+        ("trial balance", forge_api::text::signed_credits(report.ledger_sum())),
+        ("head", head.digest.to_string()),
+    ];
+    lines.extend(report.expected_head_at.map(|at| match head.events - at.0 {
+        0 => ("expected head", "✓ matches".into()),
+        later => {
+            ("expected head", format!("✓ matches at event {at}, and does not cover {}", counted(later, "later event")))
+        }
+    }));
+    lines
+}
+
+/// Verifies an export: its encoding, hashes, decisions, signatures and balances.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
+    check_all(&[file.to_owned()], None, until, false)
+}
+
+/// Like [`check`], for consecutive exports that must contain `head`. With `replay`, the report keeps every job's result.
+fn check_all(
+    files: &[PathBuf],
+    head: Option<Digest>,
+    until: Option<EventIndex>,
+    replay: bool,
+) -> Result<Report, Failure> {
+    let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
+    let mut verifier = Verifier::new(&Registry, options, head);
+    if replay {
+        verifier.keep_results();
+    }
+    for file in files {
+        let (mut export, snapshot) = ExportFile::open(file)?;
+        let continues = verifier.file(snapshot, &mut export);
+        export.close()?;
+        if !continues {
+            let mut report = verifier.finish();
+            if let Some(fault) = report.fault.as_mut().filter(|_| files.len() > 1) {
+                fault.detail = format!("{}: {}", file.display(), fault.detail);
+            }
+            return Ok(report);
+        }
+    }
+    let mut report = verifier.finish();
+    let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
+    if let Some(fault) = report.fault.as_mut().filter(|fault| starts_at_head && fault.code == FaultCode::HeadMissing) {
+        fault.detail = "the expected head is that of the snapshot, which it cannot confirm; list the export that \
+            ends there first, or expect a later head"
+            .into();
+    }
+    Ok(report)
+}
+
+/// Verifies an export and prints the report. With `replay`, also prints the final state.
+pub fn run(
+    format: Format,
+    files: &[PathBuf],
+    head: Option<Digest>,
+    until: Option<EventIndex>,
+    replay: bool,
+) -> CommandResult {
+    let report = check_all(files, head, until, replay)?;
+    if let Some(until) = until.filter(|until| until.0 < report.start.events) {
+        let start = report.start.events;
+        return Err(Failure::usage(format!("--until {until} precedes the export, which starts after event {start}")));
+    }
+    if format.is_json() {
+        output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
+    } else {
+        let mut lines = describe(&report);
+        if replay {
+            let FinalState { jobs, balances, state_digest } = FinalState::of(&report);
+            let pairs = |map| join(map, "\n", |(name, value)| format!("{name}  {value}"));
+            lines.extend([("results", pairs(jobs)), ("balances", pairs(balances)), ("state", state_digest)]);
+        }
+        output::lines(&lines);
+    }
+    Ok(if report.is_ok() { 0 } else { VERIFICATION })
+}

@@ -1,0 +1,51 @@
+//! `forge log serve`: browse an exported log through the dashboard and the REST API.
+
+use super::export_file::{ExportFile, failure};
+use super::signal;
+use crate::terminal::fail::{CommandResult, Failure, VERIFICATION};
+use crate::terminal::output::{self, Format};
+use anyhow::Context;
+use forge_adapters::Registry;
+use forge_hub::node::exported;
+use forge_projections::replay::{Options, Verifier};
+use serde_json::json;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+
+/// Serves an export as a read-only hub until interrupted.
+///
+/// # Errors
+/// Fails if the export does not verify or the address is in use.
+pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
+    let (mut export, snapshot) = ExportFile::open(file)?;
+    // Only decisions are verified here, which is enough to trust the state. `forge log verify` also checks results
+    // and signatures.
+    let mut verifier = Verifier::new(&Registry, Options::default(), None);
+    verifier.file(snapshot, &mut export);
+    export.close()?;
+    let report = verifier.finish();
+    if let Some(fault) = report.fault {
+        let detail = format!("{} failed verification at event {}: {}", file.display(), fault.index, fault.detail);
+        return Err(Failure::new(VERIFICATION, "unverified", detail));
+    }
+    let bytes = std::fs::read(file).map_err(|error| failure(file, &error))?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
+    runtime.block_on(async {
+        let (services, key) = exported::open(bytes.into(), report.world).await.context("reading the export")?;
+        let listener = TcpListener::bind(listen).with_context(|| format!("listening on {listen}"))?;
+        listener.set_nonblocking(true).context("configuring the listener")?;
+        let url = format!("http://{}", listener.local_addr().context("reading the listen address")?);
+        let dashboard = format!("{url}{}", services.login_link(&key));
+        let shutdown = signal::shutdown().context("installing signal handlers")?;
+        if format.is_json() {
+            let line = json!({"ready": true, "url": url, "dashboard": dashboard, "key": key});
+            output::json(&line);
+        } else {
+            output::out(&format!("dashboard  {dashboard}\nREST       {url}\nkey        {key}\n"));
+            output::hint(format, "the dashboard link can be used once; press Ctrl-C to stop");
+        }
+        exported::serve(services, listener, shutdown).await.context("serving")?;
+        Ok(0)
+    })
+}

@@ -1,0 +1,207 @@
+//! Contexts: named hub URLs and credentials, stored in `contexts.toml`.
+
+use crate::arguments::global::Global;
+use crate::terminal::fail::Failure;
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// The URL used when none is configured.
+const DEFAULT_URL: &str = "http://127.0.0.1:7400";
+
+/// Connection settings for one cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Context {
+    /// Node URLs entered by the user.
+    pub urls: Vec<String>,
+    /// Node URLs most recently advertised by the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discovered: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// Path to the CA certificate, in PEM format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<PathBuf>,
+}
+
+impl Context {
+    /// Returns the URLs of all known nodes, those entered by the user first.
+    pub fn nodes(&self) -> Vec<String> {
+        let discovered = self.discovered.iter().filter(|url| !self.urls.contains(url));
+        self.urls.iter().chain(discovered).cloned().collect()
+    }
+}
+
+/// A context as printed by `forge context list` and `forge context show`.
+#[derive(Serialize)]
+pub struct ContextView {
+    pub name: String,
+    pub current: bool,
+    pub url: Option<String>,
+    pub urls: Vec<String>,
+    pub key: Option<String>,
+    pub project: Option<String>,
+    pub ca: Option<PathBuf>,
+}
+
+/// The contents of `contexts.toml`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Contexts {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current: Option<String>,
+    #[serde(default)]
+    pub contexts: BTreeMap<String, Context>,
+}
+
+impl Contexts {
+    /// Returns the configuration directory: `$FORGE_CONFIG_DIR`, `$XDG_CONFIG_HOME/forge` or `~/.config/forge`.
+    pub fn directory() -> Result<PathBuf, Failure> {
+        let set = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
+        set("FORGE_CONFIG_DIR")
+            .or_else(|| set("XDG_CONFIG_HOME").map(|d| d.join("forge")))
+            .or_else(|| set("HOME").map(|d| d.join(".config/forge")))
+            .ok_or_else(|| Failure::usage("could not determine the configuration directory; set FORGE_CONFIG_DIR"))
+    }
+
+    /// Loads the file. A missing file is treated as empty.
+    pub fn load() -> Result<Contexts, Failure> {
+        let path = Contexts::directory()?.join("contexts.toml");
+        let text = match std::fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Contexts::default()),
+            Err(error) => return Err(anyhow::Error::new(error).context(format!("reading {}", path.display())).into()),
+        };
+        toml::from_str(&text).map_err(|e| Failure::usage(format!("{}: {}", path.display(), e.message())))
+    }
+
+    /// Replaces the file atomically. It contains API keys, so only its owner can read it.
+    fn save(&self) -> Result<(), Failure> {
+        let directory = Contexts::directory()?;
+        let path = directory.join("contexts.toml");
+        let write = || -> anyhow::Result<()> {
+            std::fs::create_dir_all(&directory)?;
+            let temporary = directory.join(format!("contexts.toml.{}", std::process::id()));
+            private(&temporary)?.write_all(toml::to_string(self)?.as_bytes())?;
+            std::fs::rename(&temporary, &path)?;
+            Ok(())
+        };
+        write().with_context(|| format!("writing {}", path.display())).map_err(Failure::from)
+    }
+
+    /// Applies `change` under a file lock, and saves the result if it returns `true`.
+    pub fn change(change: impl FnOnce(&mut Contexts) -> bool) -> Result<(), Failure> {
+        let lock = Contexts::directory().ok().and_then(|directory| {
+            std::fs::create_dir_all(&directory).ok()?;
+            private(&directory.join("contexts.lock")).ok()
+        });
+        // Best effort: some file systems do not support locking.
+        let _ = lock.as_ref().map(std::fs::File::lock);
+        let mut contexts = Contexts::load()?;
+        if change(&mut contexts) { contexts.save() } else { Ok(()) }
+    }
+
+    /// Adds or replaces a context and switches to it.
+    pub fn save_context(name: &str, context: Context) -> Result<(), Failure> {
+        Contexts::change(|contexts| {
+            contexts.contexts.insert(name.into(), context);
+            contexts.current = Some(name.into());
+            true
+        })
+    }
+
+    /// Saves the node URLs advertised by a cluster, if they have changed.
+    pub fn save_nodes(name: &str, nodes: Vec<String>) -> Result<(), Failure> {
+        let is_new = |context: &Context| !nodes.is_empty() && context.discovered != nodes;
+        if !Contexts::load()?.contexts.get(name).is_some_and(is_new) {
+            return Ok(());
+        }
+        Contexts::change(|contexts| contexts.contexts.get_mut(name).map(|context| context.discovered = nodes).is_some())
+    }
+
+    pub fn view(&self, name: &str, context: &Context) -> ContextView {
+        ContextView {
+            name: name.into(),
+            current: self.current.as_deref() == Some(name),
+            url: context.urls.first().cloned(),
+            urls: context.nodes(),
+            key: context.key.clone(),
+            project: context.project.clone(),
+            ca: context.ca.clone(),
+        }
+    }
+
+    pub fn named(&self, name: &str) -> Result<&Context, Failure> {
+        self.contexts.get(name).ok_or_else(|| {
+            let known = self.contexts.keys().cloned().collect::<Vec<_>>().join(", ");
+            let failure = Failure::not_found(format!("context `{name}` not found"));
+            if known.is_empty() {
+                failure.with_fix("create one with `forge context add NAME --url …`")
+            } else {
+                failure.with_fix(format!("available contexts: {known}"))
+            }
+        })
+    }
+}
+
+fn private(path: &Path) -> std::io::Result<std::fs::File> {
+    use std::os::unix::fs::OpenOptionsExt;
+    std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// Resolves the context for this command. Flags override environment variables, which override the file.
+pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
+    let contexts = Contexts::load()?;
+    let (name, mut context) = match global.context.as_ref().or(contexts.current.as_ref()) {
+        Some(name) => match contexts.contexts.get(name) {
+            Some(context) => (name.clone(), context.clone()),
+            // `current` can be stale if the file was edited by hand.
+            None if global.context.is_none() || !global.url.is_empty() => (name.clone(), Context::default()),
+            None => (name.clone(), contexts.named(name)?.clone()),
+        },
+        None => ("default".into(), Context::default()),
+    };
+    let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
+    if !urls.is_empty() {
+        // These URLs may belong to a different cluster than the discovered ones.
+        (context.urls, context.discovered) = (urls, Vec::new());
+    }
+    if context.urls.is_empty() {
+        context.urls.push(DEFAULT_URL.into());
+    }
+    // An empty environment variable counts as unset.
+    if let Some(key) = global.key.as_ref().filter(|k| !k.trim().is_empty()) {
+        context.key = Some(key.trim().to_string());
+    }
+    if let Some(ca) = global.ca.as_ref().filter(|c| !c.is_empty()) {
+        context.ca = Some(ca.into());
+    }
+    for url in &mut context.urls {
+        let trimmed = url.trim().trim_end_matches('/');
+        *url = if trimmed.contains("://") { trimmed.into() } else { format!("http://{trimmed}") };
+    }
+    Ok((name, context))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contexts_round_trip_through_toml() {
+        let context = Context {
+            urls: vec!["https://a:7400".into()],
+            discovered: vec!["https://b:7400".into()],
+            key: Some("fk".into()),
+            project: None,
+            ca: Some("ca.pem".into()),
+        };
+        let contexts = Contexts { current: Some("dev".into()), contexts: [("dev".to_string(), context)].into() };
+        let text = toml::to_string(&contexts).expect("contexts serialize");
+        assert_eq!(toml::from_str::<Contexts>(&text).expect("contexts deserialize"), contexts);
+    }
+}

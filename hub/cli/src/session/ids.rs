@@ -1,0 +1,128 @@
+//! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, a name, or a unique name prefix.
+
+use super::client::{Client, path};
+use crate::terminal::fail::Failure;
+use crate::terminal::output::join;
+use forge_event::{Digest, ShardId};
+use serde::Deserialize;
+
+/// Maximum number of candidates listed for an ambiguous prefix.
+const CANDIDATES_MAX: usize = 10;
+
+/// Number of random bytes in a sweep's ID, which is `s` followed by their hex digits.
+const SWEEP_ID_BYTES: usize = 5;
+
+/// Returns the ID of the sweep that a command submits. Repeating the command with its idempotency key continues the sweep.
+pub fn sweep(idempotency_key: &str) -> String {
+    format!("s{}", forge_event::digest::hex(&Digest::of(idempotency_key.as_bytes()).0[..SWEEP_ID_BYTES]))
+}
+
+pub fn is_sweep(text: &str) -> bool {
+    let is_hex = |digits: &str| digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    text.strip_prefix('s').is_some_and(|digits| digits.len() == 2 * SWEEP_ID_BYTES && is_hex(digits))
+}
+
+/// A REST resource whose objects can be looked up.
+pub struct Resource {
+    name: &'static str,
+    /// The prefix of its IDs.
+    letter: char,
+    /// The list filter that matches an object's name, if its objects have names.
+    name_filter: Option<&'static str>,
+}
+
+pub const JOB: Resource = Resource { name: "job", letter: 'j', name_filter: Some("name") };
+pub const PROJECT: Resource = Resource { name: "project", letter: 'p', name_filter: Some("name") };
+pub const PROVIDER: Resource = Resource { name: "provider", letter: 'v', name_filter: Some("name") };
+pub const KEY: Resource = Resource { name: "key", letter: 'k', name_filter: Some("label") };
+pub const AGENT: Resource = Resource { name: "agent", letter: 'a', name_filter: Some("host") };
+
+/// The fields that the objects of all resources have in common.
+#[derive(Deserialize)]
+struct Named {
+    id: String,
+    #[serde(alias = "label", alias = "host")]
+    name: Option<String>,
+}
+
+impl Resource {
+    /// Returns the ID of the object that `text` refers to.
+    pub async fn find(&self, client: &Client, text: &str) -> Result<String, Failure> {
+        if text.strip_prefix(self.letter).is_some_and(|number| number.parse::<u64>().is_ok()) {
+            return Ok(text.into());
+        }
+        let (name, is_job) = (self.name, self.name == JOB.name);
+        if is_job && is_sweep(text) {
+            let fix = format!("name one of the jobs in `forge jobs --sweep {text}`");
+            return Err(Failure::usage(format!("{text} is a sweep, but this needs a single job")).with_fix(fix));
+        }
+        let newest = async |filter: &str, value: Option<&str>, count: usize| {
+            let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from))]);
+            Ok::<_, Failure>(client.list::<Named>(&path, count).await?.data)
+        };
+        if text == "last" {
+            let last = newest("key", is_job.then_some("self"), 1).await?.pop();
+            let missing =
+                if is_job { "this API key has not submitted any jobs".into() } else { format!("no {name}s found") };
+            return last.map(|last| last.id.clone()).ok_or_else(|| Failure::not_found(missing));
+        }
+        let not_found = || Failure::not_found(format!("{name} `{text}` not found"));
+        // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
+        let count = if is_job { 1 } else { CANDIDATES_MAX };
+        let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
+        // `node1` must never mean `node17`.
+        if found.is_empty() && name != AGENT.name {
+            // Only jobs support a prefix filter. The other lists are short enough to search locally.
+            let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
+            found = newest("name_prefix", is_job.then_some(text), count).await?;
+            found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
+            found.truncate(CANDIDATES_MAX);
+        }
+        match found.as_slice() {
+            [] => Err(not_found()),
+            [only] => Ok(only.id.clone()),
+            many => {
+                let candidates =
+                    join(many, ", ", |one| format!("{} ({})", one.id, one.name.as_deref().unwrap_or_default()));
+                Err(Failure::usage(format!("`{text}` matches more than one {name}: {candidates}")))
+            }
+        }
+    }
+}
+
+/// Resolves an optional provider argument, which can be omitted if the API key sees only one provider.
+pub async fn provider(client: &Client, text: Option<&str>) -> Result<String, Failure> {
+    if let Some(text) = text {
+        return PROVIDER.find(client, text).await;
+    }
+    match client.list::<Named>("/v1/providers", 2).await?.data.as_slice() {
+        [only] => Ok(only.id.clone()),
+        [] => Err(Failure::not_found("no providers found").with_fix("create one with `forge provider create NAME`")),
+        _ => Err(Failure::usage("no provider given").with_fix("name one of those in `forge provider list`")),
+    }
+}
+
+/// Resolves the subject of an event or account. Any ID is passed through, and anything else is a project's name.
+pub async fn subject(client: &Client, text: Option<String>) -> Result<Option<String>, Failure> {
+    let is_id = |text: &str| {
+        let number = text.strip_prefix(|letter: char| letter.is_ascii_lowercase());
+        number.is_some_and(|number| number.parse::<u64>().is_ok())
+    };
+    match text {
+        Some(name) if !is_id(&name) => PROJECT.find(client, &name).await.map(Some),
+        id => Ok(id),
+    }
+}
+
+/// Resolves a job or shard argument, such as `j1842.17`, `last.17` or `ocean.17`.
+pub async fn job_or_shard(client: &Client, text: &str) -> Result<String, Failure> {
+    if text.parse::<ShardId>().is_ok() {
+        return Ok(text.into());
+    }
+    match text.rsplit_once('.') {
+        Some((name, shard)) if !shard.is_empty() && shard.bytes().all(|b| b.is_ascii_digit()) => {
+            Ok(format!("{}.{shard}", JOB.find(client, name).await?))
+        }
+        _ => JOB.find(client, text).await,
+    }
+}

@@ -1,0 +1,103 @@
+//! `--after`, which `forge submit`, `forge run` and `forge job retry` share.
+
+use crate::jobs::sweep;
+use crate::session::client::{Client, Request};
+use crate::session::ids;
+use crate::terminal::fail::{AUTH, Failure, NOT_FOUND, USAGE};
+use clap::Args;
+use forge_api::dependency::DependencyRequest;
+use forge_api::job::{Job, JobState};
+
+#[derive(Args, Default)]
+pub struct After {
+    /// Start once this job or sweep has succeeded (repeatable); a command finds its output files in FOLDER, which
+    /// defaults to its ID and may be `.`, or empty for no files
+    #[arg(long = "after", value_name = "JOB[=FOLDER]")]
+    after: Vec<String>,
+}
+
+impl After {
+    /// Looks up the jobs, and returns the `after` field of a submission, or `None` if there are none.
+    ///
+    /// A sweep stands for all of its jobs, each with a subfolder that is named after it.
+    pub async fn resolve(&self, client: &Client) -> Result<Option<Vec<DependencyRequest>>, Failure> {
+        let mut dependencies = Vec::new();
+        for text in &self.after {
+            let (name, folder) = split(text);
+            if !ids::is_sweep(name) {
+                let job = ids::JOB.find(client, name).await?;
+                check_can_succeed(client, &job).await?;
+                dependencies.push(DependencyRequest { job, folder: folder.map(String::from) });
+                continue;
+            }
+            let sweep = sweep::get(client, name).await?.into_inner();
+            if let Some(shortfall) = sweep::shortfall(&sweep) {
+                let fix = "submit the rest, or name each job with its own `--after`";
+                return Err(Failure::usage(format!("sweep {name} is incomplete: {shortfall}")).with_fix(fix));
+            }
+            if let Some(row) = sweep.rows.iter().find(|row| is_unsuccessful(row.state)) {
+                let fix = format!("run `forge job retry {name}`, then repeat this command");
+                return Err(dependency_failed(&format!("{} of sweep {name}", row.job), row.state).with_fix(fix));
+            }
+            dependencies.extend(sweep.rows.into_iter().map(|row| {
+                let folder = folder.map(|folder| subfolder(folder, &row.job));
+                DependencyRequest { job: row.job, folder }
+            }));
+        }
+        Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))
+    }
+}
+
+/// Rejects a job that has failed or was cancelled. The hub would too, but only after the inputs have been uploaded.
+async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
+    let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await {
+        // Submitting does not require the right to read, and the hub reports an unknown job itself.
+        Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
+        job => job?,
+    };
+    if !is_unsuccessful(job.state) {
+        return Ok(());
+    }
+    let failed = if job.tasks.is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
+    Err(dependency_failed(id, job.state)
+        .with_fix(format!("`forge job retry {id}{failed}` runs it again as a new job, and prints the new ID"))
+        .with_fix(format!("then repeat this command with that ID in place of {id}")))
+}
+
+fn is_unsuccessful(state: JobState) -> bool {
+    matches!(state, JobState::Failed | JobState::Cancelled)
+}
+
+fn dependency_failed(job: &str, state: JobState) -> Failure {
+    Failure::new(
+        USAGE,
+        "dependency-failed",
+        format!("`--after` needs a job that can succeed, but {job} {}", state.outcome()),
+    )
+}
+
+/// Splits `JOB=FOLDER`, and drops what a shell's completion adds around the folder.
+fn split(text: &str) -> (&str, Option<&str>) {
+    let Some((name, folder)) = text.split_once('=') else { return (text, None) };
+    let plain = folder.trim_end_matches('/').trim_start_matches("./");
+    (name, Some(if plain.is_empty() { folder } else { plain }))
+}
+
+fn subfolder(folder: &str, job: &str) -> String {
+    match folder {
+        "" => String::new(),
+        "." => job.into(),
+        _ => format!("{folder}/{job}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folder_is_optional_and_may_be_empty() {
+        let folders = ["j1", "j1=", "j1=./", "j1=./fits/", "j1=/"].map(|text| split(text).1);
+        assert_eq!(folders, [None, Some(""), Some("."), Some("fits"), Some("/")]);
+    }
+}

@@ -1,0 +1,188 @@
+//! Uploads the files that a spec names with `@`: one file, a directory or a pattern.
+
+use crate::arguments::{each, spec_arguments};
+use crate::session::client::Request;
+use crate::session::{Session, blob, ids};
+use crate::terminal::fail::Failure;
+use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
+use forge_adapters::command;
+use forge_adapters::fields::{Kind, Type};
+use forge_api::file::InputFile;
+use forge_event::Digest;
+use futures::{StreamExt, TryStreamExt};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// The field that takes the place of a list of files that is too long for a spec.
+const MANIFEST: &str = "manifest";
+/// The fields that have the manifest of a command and of a Python job.
+const TASK_MANIFESTS: [&str; 2] = ["inputs", "modules"];
+/// Number of concurrent uploads, which hides the latency of many small files.
+const UPLOADS_MAX: usize = 4;
+
+/// Replaces every `@FILE` in `specs` with the digest of that file, and uploads it once. Also resolves `last:FILE`.
+///
+/// In a list, `@DIRECTORY` and `@PATTERN` stand for their files in name order.
+pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Result<(), Failure> {
+    let kind = spec_arguments::describe(kind);
+    let (mut files, mut manifests) = (BTreeSet::new(), Vec::new());
+    for spec in specs.iter_mut() {
+        expand(spec)?;
+        let manifest = kind.as_ref().and_then(|kind| take_long_list(kind, spec));
+        files.extend(strings(spec).into_iter().filter_map(|value| file_of(value).map(Path::to_owned)));
+        files.extend(manifest.iter().flatten().cloned());
+        manifests.push(manifest);
+    }
+    let outputs: Vec<&mut Value> =
+        specs.iter_mut().flat_map(strings).filter(|value| output_of_last(value).is_some()).collect();
+    if !outputs.is_empty() {
+        let last = ids::JOB.find(&session.client, "last").await?;
+        outputs
+            .into_iter()
+            .for_each(|value| *value = output_of_last(value).map(|path| format!("{last}:{path}")).into());
+    }
+    let digests = upload_all(session, files).await?;
+    for (spec, manifest) in specs.iter_mut().zip(manifests) {
+        for value in strings(spec) {
+            if let Some(file) = file_of(value) {
+                *value = digests[file].to_string().into();
+            }
+        }
+        if let Some(files) = manifest {
+            let failure = |error| Failure::from(anyhow::Error::new(error).context("writing the manifest"));
+            let directory = tempfile::tempdir().map_err(failure)?;
+            let path = directory.path().join("manifest.txt");
+            write_manifest(&path, &files, &digests).map_err(failure)?;
+            spec[MANIFEST] = blob::upload(session, &path).await?.0.to_string().into();
+        }
+    }
+    Ok(())
+}
+
+fn output_of_last(value: &Value) -> Option<&str> {
+    value.as_str()?.strip_prefix("last:")
+}
+
+async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {
+    let hashed = files.into_iter().map(|file| blob::hash(&file).map(|digest| (file, digest)));
+    let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
+    // The hub rejects concurrent uploads of the same contents.
+    let distinct: BTreeMap<&Digest, &PathBuf> = digests.iter().map(|(file, digest)| (digest, file)).collect();
+    let put = async |(digest, file): (&Digest, &PathBuf)| session.client.put_blob(&digest.to_string(), file).await;
+    futures::stream::iter(distinct).map(put).buffer_unordered(UPLOADS_MAX).try_collect::<Vec<u64>>().await?;
+    Ok(digests)
+}
+
+fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Digest>) -> std::io::Result<()> {
+    let mut manifest = Vec::new();
+    for file in files {
+        let name = file.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, " ");
+        writeln!(manifest, "{} {name}", digests[file])?;
+    }
+    std::fs::write(path, manifest)
+}
+
+/// Returns the digests that a job's input lists, if it is a manifest that still exists.
+pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
+    let bytes_max = match input.field.as_str() {
+        MANIFEST => MANIFEST_BYTES_MAX,
+        field if TASK_MANIFESTS.contains(&field) => command::MANIFEST_BYTES_MAX,
+        _ => return Ok(Vec::new()),
+    };
+    if input.bytes.is_none_or(|bytes| bytes > bytes_max) {
+        return Ok(Vec::new());
+    }
+    let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
+    if TASK_MANIFESTS.contains(&input.field.as_str()) {
+        let files: Vec<command::InputFile> = crate::session::body::parse(&manifest)?;
+        return Ok(files.iter().filter(|file| file.bytes > 0).map(|file| file.digest.to_string()).collect());
+    }
+    let text = String::from_utf8_lossy(&manifest);
+    let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());
+    // Any other line made the job fail, and names no file.
+    Ok(first_words.filter_map(|word| word.parse::<Digest>().ok()).map(|digest| digest.to_string()).collect())
+}
+
+fn file_of(value: &Value) -> Option<&Path> {
+    value.as_str()?.strip_prefix('@').map(Path::new)
+}
+
+/// Collects all strings nested in `value`.
+fn strings(value: &mut Value) -> Vec<&mut Value> {
+    match value {
+        Value::String(_) => vec![value],
+        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
+        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Expands the directories and patterns in every list.
+fn expand(value: &mut Value) -> Result<(), Failure> {
+    match value {
+        Value::Object(fields) => fields.values_mut().try_for_each(expand),
+        Value::Array(items) => {
+            for mut item in std::mem::take(items) {
+                expand(&mut item)?;
+                match file_of(&item).filter(|path| !path.is_file()) {
+                    Some(pattern) => items.extend(matches(pattern)?.iter().map(|file| format!("@{file}").into())),
+                    None => items.push(item),
+                }
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn matches(pattern: &Path) -> Result<Vec<String>, Failure> {
+    each::matches(pattern).map_err(|detail| Failure::usage(format!("`@{}`: {detail}", pattern.display())))
+}
+
+/// Removes a list of files that exceeds its field's limit from `spec`, if the kind accepts a manifest instead.
+fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
+    kind.fields.iter().find(|field| field.name == MANIFEST).filter(|_| spec.get(MANIFEST).is_none())?;
+    let (name, files) = kind.fields.iter().find_map(|field| {
+        let Type::List(_, count) = &field.value else { return None };
+        let items = spec.get(field.name)?.as_array().filter(|items| items.len() > *count.end())?;
+        Some((field.name, items.iter().map(|item| file_of(item).map(Path::to_owned)).collect::<Option<_>>()?))
+    })?;
+    spec.as_object_mut()?.remove(name);
+    Some(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::fields::{list, optional};
+    use serde_json::json;
+
+    #[test]
+    fn directories_and_patterns_expand_in_name_order() {
+        let directory = tempfile::Builder::new().prefix("[1]").tempdir().expect("a directory");
+        for name in ["b.nc", "a.nc", ".hidden.nc", "c.txt"] {
+            std::fs::write(directory.path().join(name), name).expect("a file");
+        }
+        let root = directory.path().to_str().expect("UTF-8");
+        let expanded = |item: String| {
+            let mut spec = json!({"members": [item]});
+            expand(&mut spec).map(|()| spec["members"].to_string().replace(&format!("@{root}/"), ""))
+        };
+        assert_eq!(expanded(format!("@{root}")).expect("files"), r#"["a.nc","b.nc","c.txt"]"#);
+        let escaped = glob::Pattern::escape(root);
+        assert_eq!(expanded(format!("@{escaped}/*.nc")).expect("files"), r#"["a.nc","b.nc"]"#);
+        assert!(expanded(format!("@{escaped}/*.grib")).is_err());
+    }
+
+    #[test]
+    fn only_a_list_over_its_limit_becomes_a_manifest() {
+        let fields = vec![optional("members", list(Type::Blob, 1..=2), ""), optional(MANIFEST, Type::Blob, "")];
+        let kind = Kind { name: "", summary: "", fields, variants: Vec::new(), example: Value::Null };
+        assert_eq!(take_long_list(&kind, &mut json!({"members": ["@a", "@b"]})), None);
+        let mut spec = json!({"members": ["@b", "@a", "@b"]});
+        assert_eq!(take_long_list(&kind, &mut spec), Some(["b", "a", "b"].map(PathBuf::from).into()));
+        assert_eq!(spec, json!({}));
+    }
+}

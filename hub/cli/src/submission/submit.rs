@@ -1,0 +1,295 @@
+//! Builds a job submission from the arguments of `forge submit`.
+
+use super::after::After;
+use super::input_files;
+use super::job_options::JobOptions;
+use crate::arguments::{corrections, spec_arguments};
+use crate::session::Session;
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{Format, to_json};
+use anyhow::Context as _;
+use bytesize::ByteSize;
+use clap::Args;
+use forge_api::submit::{JobRequest, RequirementsRequest, VerifyRequest};
+use forge_api::{Code, Problem};
+use serde_json::{Map, Value, json};
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge job submit monte_carlo model=pi samples=1e8 --wait
+  forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
+      volatility=0.2 maturity=1 option=call samples=1e7
+  forge job submit blas A=@a.npy B=@b.npy           uploads both files
+  forge job submit climate_pca 'members=@sst/*.nc'  uploads all matching files
+  forge job submit null shards=1000 --priority 9 --label team=ocean
+  forge job submit --spec job.json
+  forge job submit blas A=j12:C.npy B=@b.npy        reads an output file of job j12
+
+A sweep submits one job for each combination of values, and prints the results as one table:
+  forge job submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5 --wait
+  forge job submit monte_carlo model=european samples=1e7 --each params.csv --wait -o csv
+  forge job submit ffmpeg --each 'input=@videos/*.mov' --save out/
+
+For the fields of a kind, run `forge submit KIND --help`.")]
+pub struct Submit {
+    /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
+    pub kind: Option<String>,
+    /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN; JOB:FILE is an output of an earlier job
+    #[arg(value_name = "KEY=VALUE")]
+    pub pairs: Vec<String>,
+    /// Read the spec, or the whole request, from a JSON file (`-` for stdin)
+    #[arg(long, value_name = "FILE")]
+    pub spec: Option<PathBuf>,
+    /// Submit a sweep, with one job per value: KEY=A,B,C, KEY=1..10, KEY=0..1..0.25, 'KEY=@PATTERN', or a CSV file with a
+    /// column per field; several form a grid of up to 1,000 jobs
+    #[arg(long, value_name = "KEY=VALUES|FILE")]
+    pub each: Vec<String>,
+    #[command(flatten)]
+    pub after: After,
+    #[command(flatten)]
+    pub options: JobOptions,
+    /// Shard size in cells, the kind's unit of work; does not affect the result
+    #[arg(long, value_name = "N")]
+    pub shard_cells: Option<u64>,
+    /// Minimum CPU class: sse2, avx2, avx512 or neon
+    #[arg(long, value_name = "CLASS")]
+    pub cpu_class: Option<String>,
+    /// Cores to reserve for each shard [default: 1]
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<u32>,
+    /// GPUs required per shard, as MODEL or MODEL:COUNT:MEMORY, e.g. a100 or any:2:40GiB
+    #[arg(long)]
+    pub gpu: Option<String>,
+    /// Memory to reserve for each shard, e.g. 4GiB [default: the kind's estimate]
+    #[arg(long, visible_alias = "memory", value_name = "SIZE")]
+    pub mem: Option<ByteSize>,
+    /// Scratch space to reserve for each shard, e.g. 20GiB [default: the kind's estimate]
+    #[arg(long, value_name = "SIZE")]
+    pub disk: Option<ByteSize>,
+    /// Verification mode: none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]
+    #[arg(long, value_name = "MODE")]
+    pub verify: Option<String>,
+    /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
+    #[arg(long, value_name = "DIGEST")]
+    pub expect_plan: Option<String>,
+    /// Wait for the job to finish
+    #[arg(long)]
+    pub wait: bool,
+    /// Wait, and save the result and the output files to this directory
+    #[arg(long, value_name = "DIR")]
+    pub save: Option<PathBuf>,
+    /// With --wait, give up after this duration; the job keeps running
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub timeout: Option<Duration>,
+}
+
+impl Submit {
+    /// Uploads every `@FILE` value, and returns the request body with digests in their place.
+    pub async fn upload(&self, session: &Session) -> Result<Value, Failure> {
+        Ok(self.upload_each(session, &[Vec::new()]).await?.remove(0))
+    }
+
+    /// Like [`Submit::upload`], but returns one body for each of `variations`, which are further `KEY=VALUE` arguments.
+    pub async fn upload_each(&self, session: &Session, variations: &[Vec<String>]) -> Result<Vec<Value>, Failure> {
+        let mut shared = self.body()?;
+        if let Some(after) = self.after.resolve(&session.client).await? {
+            shared["after"] = to_json(&after);
+        }
+        let kind = shared["kind"].as_str().unwrap_or_default();
+        // A spec file may be untrusted, so it must not be able to upload local files.
+        let typed = |pairs: &Vec<String>| match self.spec {
+            Some(_) => spec_arguments::given(kind, pairs).map(Value::Object),
+            None => spec_arguments::spec(kind, &[&self.pairs[..], &pairs[..]].concat()).map(Value::Object),
+        };
+        let mut specs: Vec<Value> = variations.iter().map(typed).collect::<Result<_, _>>()?;
+        input_files::upload(session, kind, &mut specs).await?;
+        let complete = |spec: Value| {
+            let mut body = shared.clone();
+            if self.spec.is_none() {
+                body["spec"] = spec;
+            } else if spec != json!({}) {
+                forge_api::change::merge(&mut body["spec"], &spec);
+            }
+            body
+        };
+        Ok(specs.into_iter().map(complete).collect())
+    }
+
+    pub fn should_wait(&self) -> bool {
+        self.wait || self.save.is_some()
+    }
+
+    /// Rewrites the hub's suggestions for a rejected submission, except with `-o json` or a spec file.
+    pub fn with_fixes(&self, failure: Failure, format: Format) -> Failure {
+        match self.spec.is_none() && !format.is_json() {
+            true => failure.with_fixes_from(|problem| self.fixes(problem)),
+            false => failure,
+        }
+    }
+
+    /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
+    fn fixes(&self, problem: &Problem) -> Vec<String> {
+        if problem.code == Code::Unschedulable {
+            // The hub's second suggestion names a JSON field.
+            let wait = "pass `--allow-wait` to wait for a matching agent".into();
+            return problem.fix.first().cloned().into_iter().chain([wait]).collect();
+        }
+        let kind = self.kind.as_deref().and_then(spec_arguments::describe);
+        let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));
+        let Some(kind) = kind.filter(|_| is_about_spec) else { return Vec::new() };
+        let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
+        let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
+            Some(mut words) => {
+                let tables = tables.iter().map(|table| crate::terminal::output::shell_word(table).into_owned());
+                let each: Vec<String> = words.drain(..axes.len()).chain(tables).collect();
+                words.extend(each.iter().map(|axis| format!("--each {axis}")));
+                vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
+            }
+            // The hub writes a missing field as JSON.
+            None if problem.errors.iter().any(|error| error.code == "missing-field") => Vec::new(),
+            None => problem.fix.clone(),
+        };
+        [fixes, vec![format!("for all fields, run `forge submit {} --help`", kind.name)]].concat()
+    }
+
+    /// Builds the request body, leaving `@FILE` values as they are. A spec file is passed through untouched, so that
+    /// the hub can report its errors.
+    fn body(&self) -> Result<Value, Failure> {
+        let file = self.spec.as_ref().map(read_json).transpose()?;
+        let mut body = match (&self.kind, file) {
+            (_, Some(whole)) if whole.get("spec").is_some() && whole.get("kind").is_some() => whole,
+            (Some(kind), Some(spec)) => json!({"kind": kind, "spec": spec}),
+            (Some(kind), None) => json!({"kind": kind, "spec": spec_arguments::spec(kind, &self.pairs)?}),
+            (None, _) => {
+                return Err(Failure::usage("missing job kind").with_fix("usage: `forge submit KIND [KEY=VALUE]...`"));
+            }
+        };
+        if self.spec.is_some() && !self.pairs.is_empty() {
+            return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
+        }
+        let resources = RequirementsRequest {
+            cpu_class: self.cpu_class.clone(),
+            cpus: self.cpus,
+            gpu: self.gpu.clone(),
+            mem_bytes_min: self.mem.map(|size| size.as_u64()),
+            scratch_bytes_min: self.disk.map(|size| size.as_u64()),
+            ..RequirementsRequest::default()
+        };
+        let options = JobRequest {
+            shard_cells: self.shard_cells,
+            verify: self.verify.as_deref().map(verify).transpose()?,
+            expect_plan: self.expect_plan.clone(),
+            ..self.options.request(resources)?
+        };
+        if let (Some(body), Some(Value::Object(options))) = (body.as_object_mut(), without_unset(to_json(&options))) {
+            body.extend(options.into_iter().filter(|(name, _)| name != "kind"));
+        }
+        Ok(body)
+    }
+}
+
+/// Recursively removes nulls, empty arrays and empty objects. Returns `None` if nothing is left.
+pub fn without_unset(value: Value) -> Option<Value> {
+    match value {
+        Value::Null => None,
+        Value::Array(items) => (!items.is_empty()).then_some(items.into()),
+        Value::Object(fields) => {
+            let fields = fields.into_iter().filter_map(|(name, value)| Some((name, without_unset(value)?)));
+            Some(fields.collect::<Map<_, _>>()).filter(|fields| !fields.is_empty()).map(Value::Object)
+        }
+        other => Some(other),
+    }
+}
+
+fn verify(text: &str) -> Result<VerifyRequest, Failure> {
+    let invalid = || {
+        let modes = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
+        Failure::usage(format!("invalid verification mode `{text}`; expected {modes}"))
+    };
+    let number = |text: &str| text.parse::<u8>().map_err(|_| invalid());
+    Ok(match text.split(':').collect::<Vec<_>>()[..] {
+        ["none"] => VerifyRequest::None,
+        ["adaptive"] => VerifyRequest::Adaptive { assurance: None },
+        [level @ ("standard" | "high" | "critical")] | ["adaptive", level] => {
+            VerifyRequest::Adaptive { assurance: Some(level.into()) }
+        }
+        ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
+        ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
+        ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
+        _ => return Err(invalid()),
+    })
+}
+
+fn read_json(path: &PathBuf) -> Result<Value, Failure> {
+    let mut bytes = Vec::new();
+    let read = match path.as_os_str() == "-" {
+        true => std::io::stdin().read_to_end(&mut bytes).map(drop).context("reading stdin"),
+        false => std::fs::read(path).map(|b| bytes = b).with_context(|| format!("reading {}", path.display())),
+    };
+    read.map_err(|e| Failure::usage(format!("{e:#}")))?;
+    let json = utf8(bytes);
+    serde_json::from_slice(&json).map_err(|e| Failure::usage(format!("{} is not valid JSON: {e}", path.display())))
+}
+
+/// Converts to UTF-8 without a byte order mark. Windows tools often write UTF-16, or UTF-8 with a BOM.
+fn utf8(mut bytes: Vec<u8>) -> Vec<u8> {
+    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
+        [0xef, 0xbb, 0xbf, ..] => return bytes.split_off(3),
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return bytes,
+    };
+    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().map(|pair| unit(*pair)).collect();
+    String::from_utf16_lossy(&units).into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Submit;
+    use clap::{Args, FromArgMatches};
+    use serde_json::json;
+
+    fn body(line: &str) -> serde_json::Value {
+        let matches =
+            Submit::augment_args(clap::Command::new("submit")).try_get_matches_from(line.split_whitespace().skip(1));
+        let submit = Submit::from_arg_matches(&matches.expect("parses")).expect("parses");
+        submit.body().expect("a body")
+    }
+
+    #[test]
+    fn arguments_map_to_request_fields() {
+        assert_eq!(body("forge submit null shards=1e3"), json!({"kind": "null", "spec": {"shards": 1000}}));
+        let whole = body(
+            "forge submit monte_carlo model=pi samples=1e6 seed=7 --name x --label team=ocean --priority 9 --deadline 300s \
+             --max-credits 25 --region eu --shard-cells 64 --verify adaptive:high --allow-wait",
+        );
+        assert_eq!(
+            whole,
+            json!({"kind": "monte_carlo", "spec": {"model": "pi", "samples": 1_000_000, "seed": 7}, "name": "x", "priority": 9,
+                "shard_cells": 64, "allow_wait": true, "labels": {"team": "ocean"}, "limits": {"max_credits": "25", "deadline": "300s"},
+                "requirements": {"regions": ["eu"]}, "verify": {"mode": "adaptive", "assurance": "high"}})
+        );
+    }
+
+    #[test]
+    fn invalid_verification_mode_lists_the_valid_ones() {
+        for text in ["foo", "redundant", "quorum:x", "quorum:3:2:1", "full:9"] {
+            let failure = super::verify(text).expect_err("mode is rejected");
+            assert!(failure.to_string().contains("critical"), "{text}");
+        }
+    }
+
+    #[test]
+    fn files_with_a_byte_order_mark_are_converted() {
+        let text = r#"{"kind":"null","name":"é"}"#;
+        let units = || text.encode_utf16();
+        let little = [0xff, 0xfe].into_iter().chain(units().flat_map(u16::to_le_bytes));
+        let big = [0xfe, 0xff].into_iter().chain(units().flat_map(u16::to_be_bytes));
+        for bytes in [text.into(), format!("\u{feff}{text}").into_bytes(), little.collect(), big.collect()] {
+            assert_eq!(super::utf8(bytes), text.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Validates, previews and submits the jobs of a sweep.
+
+use super::grid::{self, Combination};
+use super::submit::Submit;
+use crate::jobs::sweep::{REQUESTS_MAX, table};
+use crate::session::body::Body;
+use crate::session::client::Request;
+use crate::session::{Session, ids};
+use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED};
+use crate::terminal::output::{self, Column, column, field, wide};
+use crate::terminal::progress::Progress;
+use forge_api::job::Job;
+use forge_api::plan::Plan;
+use forge_api::readable::counted;
+use forge_api::sweep::{LABEL, SIZE_LABEL, Sweep};
+
+use futures::{StreamExt, TryStreamExt};
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a submission is retried. A large sweep has to wait until the project may have more open jobs.
+const RETRY_FOR: Duration = Duration::from_secs(600);
+
+/// A job that the hub has validated, and that has not been submitted yet.
+#[derive(Serialize)]
+struct Member {
+    #[serde(skip)]
+    combination: Combination,
+    #[serde(skip)]
+    body: Value,
+    params: BTreeMap<String, String>,
+    plan: Body<Plan>,
+}
+
+const PLANS: &[Column<Member>] = &[
+    column("PARAMETERS", |member| member.combination.to_string()),
+    field!("SHARDS", plan.shards.count),
+    column("COST", |member| member.plan.credits.to_string()),
+    wide(field!("PLAN", plan.digest)),
+    column("WARNINGS", |member| member.plan.warnings.join("; ")),
+];
+
+/// Uploads the inputs of all jobs, and has the hub plan each of them without submitting it.
+async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<Member>, Failure> {
+    if request.expect_plan.is_some() {
+        return Err(Failure::usage("`--expect-plan` cannot be combined with `--each`: each job has its own plan"));
+    }
+
+    let combinations = grid::combinations(&request.each)?;
+    let variations: Vec<Vec<String>> = combinations.iter().map(Combination::pairs).collect();
+    let (bodies, size) = (request.upload_each(session, &variations).await?, combinations.len());
+    if bodies.iter().any(|body| body["kind"] == forge_adapters::command::KIND) {
+        return Err(Failure::usage("a command runs as one job with many tasks").with_fix("use `forge run --each`"));
+    }
+    if bodies.iter().any(|body| body["kind"] == forge_adapters::python::KIND) {
+        return Err(Failure::usage("Python calls run as one job with many tasks").with_fix("use `hub.map` in Python"));
+    }
+
+    let check = async |(at, (combination, mut body)): (usize, (Combination, Value))| {
+        let group = [(LABEL.to_owned(), id.to_owned()), (SIZE_LABEL.to_owned(), size.to_string())];
+        for (name, value) in group.into_iter().chain(combination.labels()) {
+            if !(body["labels"].is_object() || body["labels"].is_null()) || !body["labels"][&name].is_null() {
+                return Err(Failure::usage(format!("a sweep sets the label `{name}` itself")).with_fix("remove it"));
+            }
+            body["labels"][&name] = value.into();
+        }
+        let plan = session.client.json(Request::post("/v1/plans", &body)).await.map_err(|failure| {
+            let context = format!("job {} of {size} ({combination}) was rejected, so none was submitted", at + 1);
+            request.with_fixes(failure, session.global.output).with_context(&context)
+        })?;
+        Ok(Member { params: combination.values().collect(), combination, body, plan })
+    };
+    let members = futures::stream::iter(combinations.into_iter().zip(bodies).enumerate());
+    members.map(check).buffered(REQUESTS_MAX).try_collect().await
+}
+
+/// `forge job plan --each`
+pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
+    let members = validate(session, request, &ids::sweep(session.client.idempotency_keys().first())).await?;
+    output::list(session.global.output, &BTreeMap::from([("data", &members)]), &members, PLANS);
+    Ok(0)
+}
+
+/// `forge submit --each`
+pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
+    let (format, id) = (session.global.output, ids::sweep(session.client.idempotency_keys().first()));
+    let members = validate(session, request, &id).await?;
+    let (mut jobs, mut progress) = (Vec::new(), Progress::new(format));
+    let outcome = tokio::select! { biased;
+        _ = tokio::signal::ctrl_c() => {
+            Err(Failure::new(INTERRUPTED, "interrupted", "stopped by Ctrl-C").with_outcome_unknown(true))
+        }
+        outcome = submit_all(session, &members, &mut jobs, &mut progress) => outcome,
+    };
+    progress.clear();
+    if let Err(failure) = outcome {
+        return Err(incomplete(session, request.with_fixes(failure, format), &id, &members, &jobs));
+    }
+    if request.should_wait() {
+        output::hint(format, &format!("submitted sweep {id} with {}", counted(jobs.len() as u64, "job")));
+        return crate::jobs::sweep::wait(session, &id, request.save.as_deref()).await;
+    }
+    let as_of_index = jobs.iter().map(|job| job.created_index).max().unwrap_or_default();
+    let sweep = Sweep::of(&id, jobs.into_iter().map(|job| (job, Vec::new())).collect(), as_of_index);
+    table::print(format, &sweep, &sweep);
+    output::hint(format, &format!("wait for the results with `forge job wait {id}`"));
+    Ok(0)
+}
+
+/// Submits one job at a time, so that their IDs are in the order of the rows and at most one outcome is ever unknown.
+async fn submit_all(
+    session: &Session,
+    members: &[Member],
+    jobs: &mut Vec<Job>,
+    progress: &mut Progress,
+) -> Result<(), Failure> {
+    for (at, member) in members.iter().enumerate() {
+        let line = format!("{at}/{} jobs submitted", members.len());
+        progress.show_line((100 * at / members.len()) as u64, "submitting", &line);
+        let request = Request { retry_for: RETRY_FOR, ..Request::post("/v1/jobs", &member.body) };
+        jobs.push(session.client.send_as(request, &format!("job{at}")).await?.json()?);
+    }
+    Ok(())
+}
+
+/// Adds to a failure which of the sweep's jobs exist, and how to submit the others.
+fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member], jobs: &[Job]) -> Failure {
+    let is_unknown = failure.is_outcome_unknown();
+    if jobs.is_empty() && !is_unknown {
+        return failure.with_context("no job was submitted");
+    }
+    let next = members.get(jobs.len()).map(|member| member.combination.to_string()).unwrap_or_default();
+    let context = format!(
+        "sweep {id} has the first {} of its {} jobs, and the next one ({next}) {}",
+        jobs.len(),
+        members.len(),
+        if is_unknown { "may have been submitted" } else { "was not submitted" }
+    );
+    let keys = session.client.idempotency_keys();
+    let resume = format!("submit the rest with: {}", keys.retry_command());
+    let others = format!("list its jobs with `forge jobs --sweep {id}`, or cancel them with `forge job cancel {id}`");
+    failure.with_context(&context).with_fix(others).with_retry_command(keys.first(), resume)
+}

@@ -1,0 +1,8 @@
+//! What the user sees: results, errors, progress, prompts and log lines.
+
+pub mod fail;
+pub mod logging;
+pub mod output;
+pub mod progress;
+pub mod prompt;
+pub mod stdio;

@@ -1,0 +1,327 @@
+//! All terminal output: results go to stdout as tables or JSON; hints and errors go to stderr.
+//!
+//! Job names, agent metadata and tool output are untrusted and may contain terminal control sequences, so
+//! everything but the output that `forge run` [relays](relay) passes through [`escaped`].
+
+use super::stdio;
+use comfy_table::{ContentArrangement, Table, presets};
+use forge_api::csv;
+use forge_api::task_log::LogStream;
+use forge_api::text::is_control;
+use owo_colors::{OwoColorize, Style};
+use serde::Serialize;
+use serde_json::Value;
+use std::borrow::{Borrow, Cow};
+use std::io::{ErrorKind, IsTerminal};
+
+pub use forge_api::readable::shell_word;
+
+/// The output format selected with `-o`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+pub enum Format {
+    /// Human-readable table
+    #[default]
+    Table,
+    /// Table with additional columns
+    Wide,
+    /// A single JSON document, as returned by the REST API
+    Json,
+    /// Newline-delimited JSON
+    Ndjson,
+    /// IDs only, one per line
+    Id,
+    /// Comma-separated values
+    Csv,
+}
+
+impl Format {
+    pub fn is_json(self) -> bool {
+        matches!(self, Format::Json | Format::Ndjson)
+    }
+
+    pub fn is_table(self) -> bool {
+        matches!(self, Format::Table | Format::Wide)
+    }
+}
+
+/// The value of `--color`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+pub enum Color {
+    #[default]
+    Auto,
+    Always,
+    Never,
+}
+
+/// Configures color for stdout and stderr. `auto` respects `NO_COLOR` and `CLICOLOR_FORCE`.
+pub fn set_color(color: Color) {
+    match color {
+        Color::Auto => anstream::ColorChoice::Auto.write_global(),
+        Color::Always => anstream::ColorChoice::Always.write_global(),
+        Color::Never => anstream::ColorChoice::Never.write_global(),
+    }
+}
+
+/// Escapes control characters as `\u001b` and so on. Escaped JSON is still equivalent JSON.
+pub fn escaped(text: &str) -> Cow<'_, str> {
+    if !text.contains(is_control) {
+        return text.into();
+    }
+    let shown = |c: char| if is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
+    text.chars().map(shown).collect::<String>().into()
+}
+
+/// Escapes `text` and flattens it to one line, for a table cell.
+pub fn escaped_line(text: &str) -> String {
+    escaped(text).replace(['\n', '\t'], " ")
+}
+
+/// Replaces whatever follows the first `chars_max` characters with an ellipsis.
+pub fn abbreviate(text: &mut String, chars_max: usize) {
+    if let Some((end, _)) = text.char_indices().nth(chars_max) {
+        text.replace_range(end.., "…");
+    }
+}
+
+/// Prints to stdout. Exits quietly if stdout is a closed pipe.
+pub fn out(text: &str) {
+    bytes(escaped(text).as_bytes());
+}
+
+/// Converts one of our own types to JSON.
+pub fn to_json(value: &impl Serialize) -> Value {
+    serde_json::to_value(value).expect("API types serialize to JSON")
+}
+
+/// Prints `value` to stdout as one line of JSON.
+pub fn json(value: &impl Serialize) {
+    out(&format!("{}\n", to_json(value)));
+}
+
+/// Prints bytes unchanged to a file or pipe, or as escaped text to a terminal.
+pub fn raw(content: &[u8]) {
+    match std::io::stdout().is_terminal() {
+        true => out(&String::from_utf8_lossy(content)),
+        false => bytes(content),
+    }
+}
+
+/// Like [`raw`], for stderr.
+pub fn raw_err(content: &[u8]) {
+    match std::io::stderr().is_terminal() {
+        true => stdio::stderr(escaped(&String::from_utf8_lossy(content)).as_bytes()),
+        false => stdio::stderr(content),
+    }
+}
+
+/// Writes what the user's own program has printed to the same stream of ours, unchanged even on a terminal.
+pub fn relay(stream: LogStream, content: &[u8]) -> std::io::Result<()> {
+    match stream {
+        LogStream::Stdout => stdio::stdout(content)?,
+        LogStream::Stderr => stdio::stderr(content),
+    }
+    Ok(())
+}
+
+fn bytes(content: &[u8]) {
+    exit_if_closed(stdio::stdout(content));
+}
+
+/// Prints a line to stderr.
+pub fn err(text: &str) {
+    styled(Style::new(), "", text);
+}
+
+/// Prints a line to stderr with a styled prefix.
+pub fn styled(style: Style, prefix: &str, text: &str) {
+    let style = if stderr_has_color() { style } else { Style::new() };
+    stdio::stderr(format!("{}{}\n", escaped(prefix).style(style), escaped(text)).as_bytes());
+}
+
+fn exit_if_closed(written: std::io::Result<()>) {
+    match written {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => {
+            err(&format!("error[output]: failed to write to stdout: {error}"));
+            std::process::exit(1);
+        }
+        Ok(()) => {}
+    }
+}
+
+/// Prints a hint to stderr, if it is a terminal and the output is human-readable.
+pub fn hint(format: Format, text: &str) {
+    if format.is_table() && std::io::stderr().is_terminal() {
+        styled(Style::new().dimmed(), text, "");
+    }
+}
+
+/// Prints a status line to stderr, unless the output is JSON.
+pub fn note(format: Format, text: &str) {
+    if !format.is_json() {
+        err(text);
+    }
+}
+
+pub fn warn(text: &str) {
+    styled(Style::new().yellow().bold(), "warning", &format!(": {text}"));
+}
+
+/// Prints suggested commands to stderr, if the output is human-readable.
+pub fn next_steps(format: Format, commands: &[String]) {
+    if format.is_table() {
+        err(&format!(" Next:  {}", commands.join("\n        ")));
+    }
+}
+
+/// Returns whether color is enabled on stderr.
+pub fn stderr_has_color() -> bool {
+    anstream::AutoStream::choice(&std::io::stderr()) != anstream::ColorChoice::Never
+}
+
+/// A column of a table of `T`s, or one line of the view of a single `T`. `-o id` prints the first column.
+pub struct Column<T> {
+    heading: &'static str,
+    render: fn(&T) -> String,
+    is_wide: bool,
+    has_symbol: bool,
+}
+
+pub const fn column<T>(heading: &'static str, render: fn(&T) -> String) -> Column<T> {
+    Column { heading, render, is_wide: false, has_symbol: false }
+}
+
+/// Like [`column`], but only shown with `-o wide` and `-o csv`.
+pub const fn wide<T>(column: Column<T>) -> Column<T> {
+    Column { is_wide: true, ..column }
+}
+
+/// Prefixes a state column with a status symbol, except in CSV.
+pub const fn with_symbol<T>(column: Column<T>) -> Column<T> {
+    Column { has_symbol: true, ..column }
+}
+
+/// A column that shows a field as it appears in the REST API: `field!("SPENT", credits.spent)`.
+macro_rules! field {
+    ($heading:literal, $($field:ident).+) => {
+        $crate::terminal::output::column($heading, |row| $crate::terminal::output::text(&row.$($field).+))
+    };
+}
+pub(crate) use field;
+
+impl<T> Column<T> {
+    fn cell(&self, format: Format, row: &T) -> String {
+        match (self.render)(row) {
+            cell if format == Format::Csv && cell == NONE => String::new(),
+            cell if format.is_table() && self.has_symbol => state_with_symbol(&cell),
+            cell => cell,
+        }
+    }
+}
+
+fn visible<T>(format: Format, columns: &[Column<T>]) -> impl Iterator<Item = &Column<T>> {
+    columns.iter().filter(move |column| !column.is_wide || format != Format::Table)
+}
+
+/// Prints a list. `-o json` prints `document`, the response that contains `rows`.
+pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize + Borrow<T>], columns: &[Column<T>]) {
+    let headings = visible(format, columns).map(|column| column.heading);
+    let cells = rows.iter().map(|row| visible(format, columns).map(move |column| column.cell(format, row.borrow())));
+    let lines: Vec<String> = match format {
+        Format::Json => return json(document),
+        Format::Ndjson => return rows.iter().for_each(json),
+        Format::Id => cells.filter_map(|mut cells| cells.next()).collect(),
+        Format::Csv => std::iter::once(csv_line(headings.map(str::to_lowercase))).chain(cells.map(csv_line)).collect(),
+        Format::Table | Format::Wide => table_lines(headings, cells),
+    };
+    out(&lines.iter().map(|line| format!("{line}\n")).collect::<String>());
+}
+
+/// Lays out a table as lines, starting with the header.
+pub fn table_lines<'h, R: Iterator<Item = String>>(
+    heading: impl Iterator<Item = &'h str>,
+    rows: impl Iterator<Item = R>,
+) -> Vec<String> {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(heading);
+    for row in rows {
+        table.add_row(row.map(|cell| escaped_line(&cell)));
+    }
+    table.to_string().lines().map(|line| line.trim_end().to_owned()).collect()
+}
+
+fn csv_line(cells: impl Iterator<Item = String>) -> String {
+    cells.map(|text| csv::cell(&text)).collect::<Vec<_>>().join(",")
+}
+
+/// Prints a single object, with one line per column.
+pub fn object<T>(format: Format, object: &(impl Serialize + Borrow<T>), columns: &[Column<T>]) {
+    if !format.is_table() {
+        return list(format, object, std::slice::from_ref(object), columns);
+    }
+    lines(&rows::<T>(format, object.borrow(), columns));
+}
+
+/// Returns the name and the value of each column that is not empty.
+pub fn rows<T>(format: Format, object: &T, columns: &[Column<T>]) -> Vec<(String, String)> {
+    let row = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object));
+    visible(format, columns).map(row).filter(|(_, value)| !value.is_empty()).collect()
+}
+
+/// Prints aligned name-value pairs, skipping empty values.
+pub fn lines(shown: &[(impl AsRef<str>, String)]) {
+    let shown: Vec<(&str, &str)> = shown.iter().map(|(name, value)| (name.as_ref(), value.trim_end())).collect();
+    let shown = shown.into_iter().filter(|(_, value)| !value.is_empty()).collect::<Vec<_>>();
+    let width = shown.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    // Continuation lines are indented so that they cannot be mistaken for fields.
+    let continuation = format!("\n{:width$}  ", "");
+    out(&shown
+        .iter()
+        .map(|(name, value)| format!("{name:<width$}  {}\n", value.replace('\n', &continuation)))
+        .collect::<String>());
+}
+
+/// The placeholder for a missing value.
+pub const NONE: &str = "—";
+
+/// Formats a value as it appears in the REST API, but without quotes and brackets.
+pub fn text(value: &impl Serialize) -> String {
+    match to_json(value) {
+        Value::Null => NONE.into(),
+        Value::String(text) => text,
+        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}
+
+/// Formats each item and joins the results with `separator`.
+pub fn join<T>(items: impl IntoIterator<Item = T>, separator: &str, render: impl FnMut(T) -> String) -> String {
+    items.into_iter().map(render).collect::<Vec<_>>().join(separator)
+}
+
+pub fn state_with_symbol(state: &str) -> String {
+    let symbol = match state {
+        "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
+        "running" | "busy" | "reducing" | "verifying" => "◐",
+        "failed" | "lost" | "stalled" | "revoked" | "removed" => "✗",
+        "cancelled" | "offline" | "expired" | "closed" => "–",
+        "lagging" | "repairing" | "leaderless" | "draining" => "⚠",
+        _ => "◌",
+    };
+    if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(escaped("\u{1b}[2Ja\u{9b}\n\u{202e}b"), "\\u001b[2Ja\\u009b\n\\u202eb");
+        assert_eq!(escaped_line("a class\n and more\u{7f}"), "a class  and more\\u007f");
+        let body = serde_json::json!({"class": "\u{1b}]0;x\u{7}\u{7f}\u{85}"});
+        let shown: Value = serde_json::from_str(&escaped(&body.to_string())).expect("escaped JSON is JSON");
+        assert_eq!(shown, body);
+    }
+}

@@ -1,0 +1,53 @@
+//! Progress on stderr.
+
+use super::output::{self, Format};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use std::io::IsTerminal;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval between progress lines when stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before the first progress line, so that short jobs print none.
+const FIRST_LINE: Duration = Duration::from_secs(1);
+
+/// Progress output: a bar on a terminal, periodic lines otherwise, and nothing with `-o json`.
+pub struct Progress {
+    bar: Option<ProgressBar>,
+    lines: bool,
+    next_line: Instant,
+}
+
+impl Progress {
+    pub fn new(format: Format) -> Progress {
+        let terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
+        let bar = (terminal && !format.is_json()).then(|| {
+            let bar = ProgressBar::with_draw_target(Some(100), ProgressDrawTarget::stderr());
+            let style = ProgressStyle::with_template(" {bar:16} {pos}%  {wide_msg}");
+            bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("█▌·"));
+            bar
+        });
+        Progress { bar, lines: !terminal && !format.is_json(), next_line: Instant::now() + FIRST_LINE }
+    }
+
+    pub fn has_bar(&self) -> bool {
+        self.bar.is_some()
+    }
+
+    /// Updates the bar, or prints a line prefixed with `label` if one is due.
+    pub fn show_line(&mut self, percent: u64, label: &str, line: &str) {
+        if let Some(bar) = &self.bar {
+            bar.set_position(percent);
+            bar.set_message(output::escaped_line(line));
+        } else if self.lines && Instant::now() >= self.next_line {
+            self.next_line = Instant::now() + LINE_INTERVAL;
+            output::err(&format!("{label}: {percent}%, {line}"));
+        }
+    }
+
+    pub fn clear(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}
