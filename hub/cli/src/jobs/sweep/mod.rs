@@ -6,7 +6,7 @@ pub mod table;
 use crate::session::body::Body;
 use crate::session::client::{Client, Request};
 use crate::session::{Session, ids};
-use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT};
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT};
 use crate::terminal::output;
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
