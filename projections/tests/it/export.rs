@@ -7,7 +7,7 @@ use forge_projections::export::{EventData, EventPlace, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::Value;
 
-#[path = "../../../log/event/tests/samples/mod.rs"]
+#[path = "../../../log/event/tests/it/samples.rs"]
 #[expect(dead_code, reason = "only the events are needed here")]
 mod samples;
 

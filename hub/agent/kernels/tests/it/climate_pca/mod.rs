@@ -4,7 +4,7 @@ mod attributes;
 mod bad_input;
 mod checks;
 mod conformance;
-#[path = "../../../../../../projections/adapters/tests/bad_input/files.rs"]
+#[path = "../../../../../../projections/adapters/tests/it/bad_input/files.rs"]
 mod files;
 mod golden;
 mod metadata;

@@ -1,7 +1,5 @@
 //! Cluster tests with real threads and files, over QUIC on loopback.
 
-#[path = "../support/machine.rs"]
-mod machine;
 mod pruning;
 mod rig;
 
@@ -9,7 +7,7 @@ use forge_event::{EventIndex, Head, NodeId};
 use forge_log::{AppendRejection, Appended, Log, ReadError};
 use forge_network::{Identity, LinkKind, Peer, QuicTransport, Transport};
 use futures::StreamExt;
-use machine::frame;
+use crate::machine::frame;
 use rig::{Cluster, DEADLINE, Node, within};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

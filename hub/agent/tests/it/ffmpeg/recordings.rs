@@ -1,6 +1,6 @@
 //! Real-world recordings: concatenated, corrupt, starting mid-GOP, or with wrapping timestamps.
 
-use crate::media_dir::{MediaDir, failure, is_full, transcode, warned};
+use super::media_dir::{MediaDir, failure, is_full, transcode, warned};
 use serde_json::{Value, json};
 
 /// Size of an MPEG-TS packet.

@@ -2,7 +2,7 @@
 //!
 //! After a format change, regenerate the files with `UPDATE_GOLDEN=1 cargo test -p forge-event`.
 
-mod samples;
+use crate::samples;
 
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::digest::hex;
@@ -93,7 +93,7 @@ impl<'de> Deserialize<'de> for FieldNames {
 
 #[test]
 fn readme_describes_every_event() {
-    let described = include_str!("../README.md").lines().filter_map(|line| {
+    let described = include_str!("../../README.md").lines().filter_map(|line| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, number, name, category, fields, ..] = cells[..] else { return None };
         let fields = fields.split("; ").filter_map(|field| field.split(' ').next());
@@ -131,6 +131,6 @@ fn readme_lists_the_values_of_every_enum() {
         line("Part", Part::ALL, Part::name),
     ];
     for line in defined {
-        assert!(include_str!("../README.md").contains(&line), "log/event/README.md is missing: {line}");
+        assert!(include_str!("../../README.md").contains(&line), "log/event/README.md is missing: {line}");
     }
 }

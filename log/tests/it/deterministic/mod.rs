@@ -1,11 +1,8 @@
 //! Runs the real store and Raft on one thread in virtual time, so that a seed determines the whole run.
 
 #[allow(dead_code, reason = "shared with the store tests, which use the rest")]
-#[path = "support/disk.rs"]
+#[path = "../../support/disk.rs"]
 mod disk;
-#[path = "support/machine.rs"]
-mod machine;
-#[path = "support/rollback.rs"]
 mod rollback;
 
 use bytes::Bytes;
@@ -17,7 +14,7 @@ use forge_log::{
 };
 use forge_network::{FrameReceiver, FrameSender, Inbox, Incoming, Link, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
-use machine::{Tally, frame};
+use crate::machine::{Tally, frame};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

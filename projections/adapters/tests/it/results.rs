@@ -1,6 +1,6 @@
 //! Result documents match their descriptions and the reference, and their reports show the right figures.
 //!
-//! `UPDATE_REFERENCE=1 cargo test -p forge-adapters --test results` regenerates `hub/docs/reference/results.md`.
+//! `UPDATE_REFERENCE=1 cargo test -p forge-adapters --test it results` regenerates `hub/docs/reference/results.md`.
 
 use forge_adapters::fields::{Field, Presence, Type};
 use forge_adapters::results::report::{Content, Report};

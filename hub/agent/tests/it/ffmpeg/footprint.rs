@@ -1,6 +1,6 @@
 //! Tests what a video job reserves, downloads and reports while it runs.
 
-use crate::media_dir::{MediaDir, bench, is_full};
+use super::media_dir::{MediaDir, bench, is_full};
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::ffmpeg::stages::Stage;

@@ -1,7 +1,7 @@
 //! Pruned archives: restarts, joining nodes and repairs.
 
-use crate::rig::{Cluster, DEADLINE, Node, SEGMENT_EVENTS, within};
-use crate::{read_error, repaired};
+use super::rig::{Cluster, DEADLINE, Node, SEGMENT_EVENTS, within};
+use super::{read_error, repaired};
 use forge_event::{EventIndex, Head, RulesVersion};
 use forge_log::{Log, ReadError, SnapshotReader};
 use futures::TryStreamExt;

@@ -229,7 +229,7 @@ fn no_process_survives_its_agent() {
     for sandbox in &*SANDBOXES {
         let order = serde_json::json!([sandbox.isolation(), marker, folder.path().to_str()]).to_string();
         let mut agent = Command::new(std::env::current_exe().expect("the path of the test binary"));
-        agent.args(["--exact", "runner::no_process_survives_its_agent"]).stdout(std::process::Stdio::null());
+        agent.args(["--exact", "sandbox::runner::no_process_survives_its_agent"]).stdout(std::process::Stdio::null());
         let mut agent = agent.env("FORGE_TEST_AGENT", order).spawn().expect("start the agent");
         until("the task to start", || sleepers(&marker).len() == 2);
         agent.kill().and_then(|()| agent.wait()).expect("kill the agent");

@@ -3,7 +3,7 @@
 pub mod frames;
 mod manual_agent;
 #[allow(dead_code, reason = "shared with other crates' tests, which use the rest")]
-#[path = "../../../../../log/tests/support/memory.rs"]
+#[path = "../../../../../../log/tests/support/memory.rs"]
 pub mod memory;
 
 use forge_agent::Fleet;

@@ -1,6 +1,6 @@
 //! Every invalid input yields exactly one fault with a pointer, a code and a fix. Also covers `monte_carlo` faults in detail.
 
-mod bad_input;
+use crate::bad_input;
 
 use bad_input::Cases;
 use forge_adapters::Registry;

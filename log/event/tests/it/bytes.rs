@@ -1,6 +1,6 @@
 //! Decoders never panic on arbitrary input, and never accept invalid input.
 
-mod samples;
+use crate::samples;
 
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
 use forge_event::codec::{BATCH_VERSION, DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};

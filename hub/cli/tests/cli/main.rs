@@ -1,24 +1,14 @@
 //! Black-box tests that drive the binary as a script would: exit codes, output, and the cluster lifecycle.
 
-#[path = "cli/backup.rs"]
 mod backup;
-#[path = "cli/complaints.rs"]
 mod complaints;
-#[path = "cli/consent.rs"]
 mod consent;
-#[path = "cli/daemon.rs"]
 mod daemon;
-#[path = "cli/deletion.rs"]
 mod deletion;
-#[path = "cli/fleet.rs"]
 mod fleet;
-#[path = "cli/pruning.rs"]
 mod pruning;
-#[path = "cli/run.rs"]
 mod run;
-#[path = "cli/sweeps.rs"]
 mod sweeps;
-#[path = "cli/terminal.rs"]
 mod terminal;
 
 use serde_json::{Value, json};

@@ -1,0 +1,5 @@
+//! Tests of the encoding of events.
+
+mod bytes;
+mod golden;
+mod samples;

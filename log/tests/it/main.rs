@@ -1,0 +1,5 @@
+//! Tests of the replicated log through its public interface.
+
+mod cluster;
+mod deterministic;
+mod machine;
