@@ -5,6 +5,7 @@
 set -Eeuo pipefail
 [ $$ = 1 ] || { echo "run check.sh instead, which protects this machine from the installation" >&2; exit 2; }
 trap '{ echo "FAIL check-debian.sh, line $LINENO: $BASH_COMMAND"; tail -n 20 ./*.log; } >&2' ERR
+skip=$(dirname "$0")/../../tests/support/skip
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 mkdir layers
 mount -t tmpfs tmpfs layers
@@ -13,7 +14,7 @@ mount -t tmpfs tmpfs /run
 for folder in etc usr var; do
     mkdir "layers/$folder" "layers/$folder.work"
     mount -t overlay overlay -o "lowerdir=/$folder,upperdir=layers/$folder,workdir=layers/$folder.work" "/$folder" ||
-        { echo "SKIPPED: this requires overlayfs"; exit 0; }
+        { "$skip" "this requires overlayfs"; exit 0; }
 done
 rm -rf /etc/forge /etc/default/forge-{agent,node} /var/lib/forge{,-agent,-node}
 
@@ -45,7 +46,7 @@ if command -v systemd-analyze >/dev/null; then
     test -z "$(sed -n /forge-/p verify.log)"
     echo "ok systemd-analyze verify"
 else
-    echo "SKIPPED: systemd-analyze is not installed"
+    "$skip" "systemd-analyze is not installed"
 fi
 
 (as forge-node forge hub init --data /var/lib/forge-node --listen 127.0.0.1:0) > init.log 2>&1

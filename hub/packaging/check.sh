@@ -11,7 +11,7 @@ trap 'echo "FAIL check.sh, line $LINENO: $BASH_COMMAND"' ERR
 # Under root, tasks run as another user, who has to reach the interpreter.
 umask 022
 chmod 755 "$scratch"
-python=$("$here/../../tests/python" "$here/requirements.txt" "$scratch/tools")
+python=$("$here/../../tests/python" "$here/requirements.txt")
 unset "${!FORGE@}" PYTHONPATH
 export FORGE_CONFIG_DIR=$scratch/config MPLCONFIGDIR=$scratch/matplotlib
 (cd "$files" && sha256sum --check --quiet SHA256SUMS)
@@ -49,7 +49,7 @@ isolated=(unshare --mount --pid --fork --kill-child --mount-proc)
 if compgen -G "$files/*.deb" >/dev/null && "${isolated[@]}" true 2>/dev/null; then
     "${isolated[@]}" "$here/check-debian.sh" "$files"/*.deb pod-arguments
 else
-    echo "SKIPPED: this requires the package, root and mount namespaces"
+    "$here/../../tests/support/skip" "this requires the package, root and mount namespaces"
 fi
 echo "not checked: the Containerfile, and the units and the manifest under systemd and Kubernetes themselves"
 echo OK

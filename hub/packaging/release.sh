@@ -17,7 +17,7 @@ unset RUSTFLAGS # It would override the flags in .cargo/config.toml.
 umask 022
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-python=$("$here/../../tests/python" "$here/requirements.txt" "$scratch/python")
+python=$("$here/../../tests/python" "$here/requirements.txt")
 out=$CARGO_TARGET_DIR/release-files
 rm -rf "$out"
 mkdir -p "$out" "$scratch/docs"
@@ -73,7 +73,7 @@ if command -v dpkg-shlibdeps >/dev/null; then
         "$here/debian/control" | put 644 DEBIAN/control
     dpkg-deb --root-owner-group -Zxz -z3 --build package "$out" >/dev/null
 else
-    echo "SKIPPED: the Debian package requires dpkg-dev"
+    "$here/../../tests/support/skip" "the Debian package requires dpkg-dev"
 fi
 
 cd "$out"

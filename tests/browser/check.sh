@@ -8,11 +8,11 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 forge=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
-chromium=$(command -v chromium) && "$chromium" --version >/dev/null 2>&1 || { echo "SKIPPED: install chromium"; exit 0; }
-command -v ffmpeg >/dev/null || { echo "SKIPPED: install ffmpeg"; exit 0; }
+chromium=$(command -v chromium) && "$chromium" --version >/dev/null 2>&1 || { "$here/../support/skip" "install chromium"; exit; }
+command -v ffmpeg >/dev/null || { "$here/../support/skip" "install ffmpeg"; exit; }
 directory=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$directory"' EXIT
-python=$("$here/../python" "$here/requirements.txt" "$directory/python") ||
-    { echo "SKIPPED: Playwright needs Python and a package index"; exit 0; }
-"$python" -B "$here/check.py" "$forge" "$chromium" "$directory" "$@" &
+python=$("$here/../python" "$here/requirements.txt") ||
+    { "$here/../support/skip" "Playwright needs Python and a package index"; exit; }
+"$python" "$here/check.py" "$forge" "$chromium" "$directory" "$@" &
 wait $!

@@ -10,9 +10,9 @@ here=$(cd "$(dirname "$0")" && pwd)
 forge=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
 scratch=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$scratch"' EXIT
-python=$("$here/../python" "$here/requirements-$mode.txt" "$scratch/python") ||
-    { echo "SKIPPED: the OpenAPI checks require Python and a package index"; exit 0; }
-export PYTHONDONTWRITEBYTECODE=1 FORGE_CONFIG_DIR=$scratch/config
+python=$("$here/../python" "$here/requirements-$mode.txt") ||
+    { "$here/../support/skip" "the OpenAPI checks require Python and a package index"; exit; }
+export FORGE_CONFIG_DIR=$scratch/config
 cd "$scratch"
 
 "$forge" dev --agents 1 --listen 127.0.0.1:0 --data hub -o json >ready 2>log &

@@ -51,12 +51,9 @@ struct Ports {
 }
 
 impl S3Server {
-    /// Starts a server, or prints a message and returns `None` if SeaweedFS is not installed.
-    pub async fn start(test: &str) -> Option<S3Server> {
-        let Some(program) = program() else {
-            eprintln!("SKIPPED {test}: no S3 server; install one with tests/s3-server");
-            return None;
-        };
+    /// Starts a server, or skips the test and returns `None` if SeaweedFS is not installed.
+    pub async fn start() -> Option<S3Server> {
+        let program = crate::tool("weed")?;
         let dir = tempfile::tempdir().expect("a temporary directory");
         let user = serde_json::json!({"identities": [{"name": "forge",
             "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET}],
@@ -190,17 +187,6 @@ impl Drop for S3Server {
     fn drop(&mut self) {
         self.proxy.abort();
     }
-}
-
-/// Locates the `weed` binary.
-fn program() -> Option<PathBuf> {
-    let configured = std::env::var_os("FORGE_S3_SERVER").map(PathBuf::from);
-    let test_binary = std::env::current_exe().ok()?;
-    // target/<profile>/deps/<test>
-    let installed = test_binary.ancestors().nth(3).map(|target| target.join("s3-server/bin/weed"));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).map(|dir| dir.join("weed"));
-    configured.into_iter().chain(installed).chain(on_path).find(|file| file.is_file())
 }
 
 fn run(program: &Path, dir: &Path, arguments: &str) -> Child {

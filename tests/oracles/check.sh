@@ -2,9 +2,7 @@
 # Recomputes every committed number and compares byte for byte. Needs Python (see tests/python).
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-python=$("$here/../python" "$here/requirements.txt" "$folder")
+python=$("$here/../python" "$here/requirements.txt")
 for script in elementary sums paths closed_forms functions models model_forms blas cat_model climate_pca netcdf tables; do
-    "$python" -B "$here/$script.py" --check
+    "$python" "$here/$script.py" --check
 done

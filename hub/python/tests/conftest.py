@@ -14,6 +14,14 @@ import forge_hub
 from forge_hub._context import VARIABLES
 
 
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """With CI=true, a missing tool or package must not pass for a success."""
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if os.environ.get("CI") == "true" and reporter and reporter.stats.get("skipped"):
+        reporter.write_line("\nFAIL cannot skip a test with CI=true")
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _no_saved_contexts() -> Iterator[None]:
     """Keep the tests away from the developer's own cluster."""

@@ -54,7 +54,7 @@ fn bit_flips_and_truncation_are_detected() {
     assert_eq!(frames(&read(&files, &segment).expect("read back")), frames(&written));
 
     let mut rng = StdRng::seed_from_u64(1);
-    let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
+    let full = forge_test_support::is_full();
     let originals = [name.clone(), format!("{name}.note")].map(|n| (std::fs::read(folder.path().join(&n)), n));
     for round in 0..if full { 10_000 } else { 1_000 } {
         let (good, name) = &originals[usize::from(round % 4 == 0)];

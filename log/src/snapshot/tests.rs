@@ -57,7 +57,7 @@ fn bit_flips_and_truncation_are_detected() {
     let file = SnapshotFile::write(files.clone(), &head, |out| out.write_all(&state)).expect("write");
     assert_eq!((file.verify().expect("read back"), state_of(&file)), (head, state));
     let good = files.read_at(&file.name, 0, 1 << 20).expect("read");
-    let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
+    let full = forge_test_support::is_full();
     for round in 0..if full { 10_000 } else { 1_000 } {
         let mut bad = good.clone();
         if round % 10 == 0 {

@@ -97,7 +97,7 @@ async fn store_passes_openrafts_suite() {
 
 /// Returns `full` if `FORGE_FULL=1`, and `few` otherwise.
 fn rounds(few: u64, full: u64) -> u64 {
-    if std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1") { full } else { few }
+    if forge_test_support::is_full() { full } else { few }
 }
 
 fn entry(term: u64, index: u64, rng: &mut StdRng) -> Entry {

@@ -11,7 +11,7 @@ const STOP_MS_MAX: u64 = 10_000;
 
 #[test]
 fn write_downtime_is_short_under_membership_churn() {
-    let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
+    let full = forge_test_support::is_full();
     let run_count = if full { 50 } else { RUNS };
     let seeds: Vec<u64> = (1..=run_count).collect();
     let mut runs = run_on_threads(&seeds, core_count(), churn::run);

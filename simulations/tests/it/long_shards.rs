@@ -6,8 +6,8 @@ use forge_simulations::{Options, run_seed};
 #[test]
 fn long_shards_survive_leader_kills_and_disconnects() {
     // Six minutes of Raft heartbeats take half a minute without optimisation.
-    if std::env::var_os("FORGE_FULL").is_none_or(|value| value != "1") {
-        return println!("SKIPPED: set FORGE_FULL=1");
+    if !forge_test_support::is_full() {
+        return;
     }
     let report = run_seed(1, Options { long_shards: Some(LongShards::SHORTEST), ..Options::default() });
     assert_eq!(report.failures, vec![], "an invariant failed");

@@ -100,7 +100,7 @@ pub async fn cases(client: &Client) -> Vec<Case> {
             let body = json!({"kind": "ffmpeg", "spec": {"input": recording, "video": video, "container": "mp4"}});
             cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(4), json!(2)]));
         }
-        None => eprintln!("SKIPPED the ffmpeg cases: ffmpeg is not on PATH"),
+        None => forge_tests::skip("the video jobs need ffmpeg"),
     }
     cases.push(Case { name: "climate_pca, NetCDF input", jobs: netcdf });
     cases

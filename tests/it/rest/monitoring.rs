@@ -71,13 +71,15 @@ fn promtool(arguments: &[&str], input: &str) {
         Ok(file)
     });
     let stdin = stdin.expect("write a temporary file");
-    match Command::new("promtool").args(arguments).current_dir(monitoring_dir()).stdin(stdin).output() {
-        Err(_) => eprintln!("SKIPPED promtool {arguments:?}: not on PATH; install the `prometheus` package"),
-        Ok(output) => {
-            let printed = [output.stdout, output.stderr].concat();
-            assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&printed));
-        }
-    }
+    let Some(promtool) = forge_tests::tool("promtool") else { return };
+    let output = Command::new(promtool)
+        .args(arguments)
+        .current_dir(monitoring_dir())
+        .stdin(stdin)
+        .output()
+        .expect("promtool runs");
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&printed));
 }
 
 #[test]

@@ -22,7 +22,7 @@ async fn try_put(client: &Client, blob: &[u8]) -> Response {
 
 #[tokio::test]
 async fn blobs_are_stored_in_s3() {
-    let Some(mut store) = S3Server::start("blobs_are_stored_in_s3").await else { return };
+    let Some(mut store) = S3Server::start().await else { return };
     let mut cluster = LocalCluster::start_with(store.settings(), store.environment()).await;
     let second = cluster.add_node().await;
     let (one, two) = (cluster.client_of("n1"), cluster.client_of(&second));

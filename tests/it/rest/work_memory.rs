@@ -65,7 +65,7 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
 /// Runs only with `FORGE_FULL=1`, because no smaller grid needs more memory than the smallest node has.
 #[tokio::test]
 async fn result_check_that_can_never_fit_fails_its_job() {
-    if std::env::var("FORGE_FULL").is_err() {
+    if !forge_tests::is_full() {
         return;
     }
     let mut cluster = small_node().await;

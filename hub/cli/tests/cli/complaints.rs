@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use super::{Home, Output, Running, WAIT};
+use forge_test_support::{is_full, skip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,10 +22,6 @@ struct Lab {
 
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).into()
-}
-
-fn is_full() -> bool {
-    std::env::var_os("FORGE_FULL").is_some()
 }
 
 #[track_caller]
@@ -258,7 +255,7 @@ fn task_reaches_no_key_and_no_file_outside_its_folder() {
     let lab = Lab::start();
     let (_agent, id) = lab.agent("agent");
     if !lab.home.json(&["agents", "show", &id]).to_string().contains("sandbox-full") {
-        return eprintln!("SKIPPED: this machine has no full sandbox");
+        return skip("this machine has no full sandbox");
     }
     lab.write("private", "secret");
     // File permissions alone must not be what protects these.
@@ -331,7 +328,7 @@ fn shared_input_reaches_an_agent_once() {
 #[test]
 fn examples_of_the_guide_run() {
     if fs::metadata("/usr/bin/python3").is_err() {
-        return eprintln!("SKIPPED: no /usr/bin/python3");
+        return skip("no /usr/bin/python3");
     }
     let lab = Lab::start();
     let _agent = lab.agent("agent");

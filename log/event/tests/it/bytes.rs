@@ -1,7 +1,6 @@
 //! Decoders never panic on arbitrary input, and never accept invalid input.
 
 use crate::samples;
-
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
 use forge_event::codec::{BATCH_VERSION, DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;

@@ -3,7 +3,6 @@
 //! After a format change, regenerate the files with `UPDATE_GOLDEN=1 cargo test -p forge-event`.
 
 use crate::samples;
-
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::digest::hex;
 use forge_event::*;

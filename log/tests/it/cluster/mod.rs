@@ -3,11 +3,11 @@
 mod pruning;
 mod rig;
 
+use crate::machine::frame;
 use forge_event::{EventIndex, Head, NodeId};
 use forge_log::{AppendRejection, Appended, Log, ReadError};
 use forge_network::{Identity, LinkKind, Peer, QuicTransport, Transport};
 use futures::StreamExt;
-use crate::machine::frame;
 use rig::{Cluster, DEADLINE, Node, within};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -5,6 +5,7 @@
 mod disk;
 mod rollback;
 
+use crate::machine::{Tally, frame};
 use bytes::Bytes;
 use disk::VirtualDisk;
 use forge_event::{Head, NodeId};
@@ -14,7 +15,6 @@ use forge_log::{
 };
 use forge_network::{FrameReceiver, FrameSender, Inbox, Incoming, Link, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
-use crate::machine::{Tally, frame};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

@@ -14,7 +14,7 @@ const EXTRA_HUBS_MAX: usize = 16;
 /// Runs a million operations if `FORGE_FULL` is set, which takes several minutes.
 #[test]
 fn ledger_balances_after_any_operation() {
-    let count = if std::env::var_os("FORGE_FULL").is_some() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
+    let count = if forge_test_support::is_full() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
     let mut random = TestRunner::deterministic();
     let (mut batches, mut voids) = (0, 0);
     for hub in 0..count / OPERATIONS_PER_HUB + EXTRA_HUBS_MAX {

@@ -1,6 +1,6 @@
 //! Tests what a video job reserves, downloads and reports while it runs.
 
-use super::media_dir::{MediaDir, bench, is_full};
+use super::media_dir::{MediaDir, bench};
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::ffmpeg::stages::Stage;
@@ -9,6 +9,7 @@ use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::{Digest, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Blobs, Fault, Plan};
+use forge_test_support::is_full;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 

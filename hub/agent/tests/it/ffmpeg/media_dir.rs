@@ -15,11 +15,8 @@ impl MediaDir {
     /// Returns `None` and prints a notice if ffmpeg is not installed.
     pub fn open() -> Option<MediaDir> {
         forge_agent::runner::use_program(env!("CARGO_BIN_EXE_forge-runner"));
-        if !ffmpeg::is_available() {
-            assert!(forge_agent::runner::Program::find("ffmpeg").is_none(), "ffmpeg does not run in the sandbox");
-            eprintln!("SKIPPED {}: no ffmpeg on PATH", std::thread::current().name().unwrap_or_default());
-            return None;
-        }
+        forge_test_support::tool("ffmpeg")?;
+        assert!(ffmpeg::is_available(), "ffmpeg does not run in the sandbox");
         Some(MediaDir(tempfile::tempdir().expect("a directory")))
     }
 
@@ -99,11 +96,6 @@ impl MediaDir {
         let first = output.lines().next().expect("a frame").trim_end_matches(',');
         first.replace('.', "").parse().expect("a time")
     }
-}
-
-/// Whether `FORGE_FULL=1` enables the slow cases.
-pub fn is_full() -> bool {
-    std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1")
 }
 
 /// Runs a job through the conformance checks at each shard size, writes the output to `out` and returns the result.

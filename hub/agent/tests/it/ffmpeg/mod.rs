@@ -12,7 +12,8 @@ use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::Digest;
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Adapter;
-use media_dir::{MediaDir, failure, is_full, transcode, warned};
+use forge_test_support::is_full;
+use media_dir::{MediaDir, failure, transcode, warned};
 use serde_json::json;
 
 const OPEN_GOP: &str = "-f lavfi -i testsrc2=s=96x64:r=30000/1001:d=3 -f lavfi -i sine=440:r=48000:d=3 \

@@ -1,6 +1,7 @@
 //! Real-world recordings: concatenated, corrupt, starting mid-GOP, or with wrapping timestamps.
 
-use super::media_dir::{MediaDir, failure, is_full, transcode, warned};
+use super::media_dir::{MediaDir, failure, transcode, warned};
+use forge_test_support::is_full;
 use serde_json::{Value, json};
 
 /// Size of an MPEG-TS packet.

@@ -1,6 +1,7 @@
 //! What the output keeps besides the frames: tracks, flags, metadata and colour.
 
-use super::media_dir::{MediaDir, failure, is_full, transcode, warned};
+use super::media_dir::{MediaDir, failure, transcode, warned};
+use forge_test_support::is_full;
 use serde_json::{Value, json};
 
 const CUES: &str = "1\n00:00:00,333 --> 00:00:00,601\nHello\n\n2\n00:00:00,601 --> 00:00:00,900\ntwo lines,\n“ü”\n\n";

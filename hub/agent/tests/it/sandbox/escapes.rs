@@ -5,6 +5,7 @@ use super::runner::{SANDBOXES, failure};
 use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
 use forge_agent::runner;
+use forge_test_support::skip;
 use serde_json::json;
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -104,7 +105,7 @@ fn the_runner_is_out_of_reach() {
 #[test]
 fn a_task_can_queue_a_signal_for_itself_but_not_for_the_runner() {
     if runner::Program::find("perl").is_none() {
-        return eprintln!("SKIPPED: needs perl");
+        return skip("needs perl");
     }
     // Signal 0 only checks the permission. The third field of `siginfo_t` is `SI_QUEUE`.
     let queue = format!(
@@ -123,7 +124,7 @@ fn a_task_can_queue_a_signal_for_itself_but_not_for_the_runner() {
 fn other_users_cannot_read_the_inputs_of_a_root_agents_task() {
     const STRANGER: u32 = 12345;
     if !rustix::process::geteuid().is_root() {
-        return eprintln!("SKIPPED: needs root");
+        return skip("needs root");
     }
     // At these levels, the task's folder is in the system's temporary directory.
     for sandbox in SANDBOXES.iter().filter(|sandbox| !sandbox.isolation().has_namespaces()) {
@@ -180,7 +181,7 @@ fn the_network_needs_both_the_job_and_the_owner() {
 #[test]
 fn the_machines_unix_sockets_are_out_of_reach_even_with_the_network() {
     if runner::Program::find("perl").is_none() {
-        return eprintln!("SKIPPED: needs perl");
+        return skip("needs perl");
     }
     let folder = tempfile::tempdir().expect("create a directory");
     let path = folder.path().join("docker.sock");

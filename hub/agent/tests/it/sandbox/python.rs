@@ -49,7 +49,7 @@ struct Finished {
 impl Agent {
     fn new(sandbox: &Sandbox) -> Option<Agent> {
         let Some(version) = VERSION.as_deref() else {
-            eprintln!("SKIPPED: {PYTHON} is not Python 3.10 or later");
+            forge_test_support::skip(&format!("{PYTHON} is not Python 3.10 or later"));
             return None;
         };
         let data = tempfile::tempdir().expect("create a directory");

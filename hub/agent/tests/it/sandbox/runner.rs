@@ -4,6 +4,7 @@ use super::RUNNER;
 use forge_agent::host::Stop;
 use forge_agent::runner::{Isolation, LOG, Limits, Program, STDOUT, Sandbox, Scratch, Task};
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +19,7 @@ const UNLIMITED: Limits = Limits { memory_bytes: None, scratch_bytes: None, time
 pub static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
     let works = |sandbox: &Sandbox| {
         let checked = sandbox.check(&std::env::temp_dir());
-        checked.inspect_err(|reason| eprintln!("SKIPPED {}: {reason}", sandbox.isolation().name())).is_ok()
+        checked.inspect_err(|reason| skip(&format!("{}: {reason}", sandbox.isolation().name()))).is_ok()
     };
     let found: Vec<Sandbox> =
         Isolation::ALL.map(|level| Sandbox::new(RUNNER, level)).into_iter().filter(works).collect();

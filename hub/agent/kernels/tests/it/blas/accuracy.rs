@@ -20,7 +20,7 @@ fn sum_of_squares<T: Real>(row: &[T]) -> T {
 #[test]
 fn long_f32_sums_are_correctly_rounded() {
     // In f32, 2²⁴ + 1 is 2²⁴. The full size also has more terms than f32 has significands.
-    let count = if std::env::var_os("FORGE_FULL").is_some() { 17_000_000 } else { 50_000 };
+    let count = if forge_test_support::is_full() { 17_000_000 } else { 50_000 };
     let mut row = vec![1f32; count + 1];
     row[0] = 4096.0;
     assert_eq!(sum_of_squares(&row), ((1 << 24) + count) as f32);

@@ -199,7 +199,7 @@ fn honest<T: Real>(rng: &mut SplitMix64) {
 
 #[test]
 fn correct_outputs_are_never_rejected() {
-    let count = if std::env::var("FORGE_FULL").is_ok() { 5_000 } else { 100 };
+    let count = if forge_test_support::is_full() { 5_000 } else { 100 };
     let rng = &mut SplitMix64(16);
     for _ in 0..count {
         honest::<f64>(rng);

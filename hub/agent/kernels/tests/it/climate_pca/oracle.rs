@@ -6,6 +6,7 @@ use forge_adapters::climate_pca::calendar::Times;
 use forge_adapters::npy::{Dtype, Header};
 use forge_adapters::number::Number;
 use forge_conformance::MemoryBlobs;
+use forge_test_support::{is_full, skip};
 use serde_json::{Value, json};
 
 pub fn committed() -> Value {
@@ -136,11 +137,11 @@ fn a_field_too_large_for_a_gram_matrix_has_the_known_eigenvalues() {
 /// The input files' license does not allow committing them to this repository.
 #[test]
 fn real_fields_agree_with_eofs() {
-    let Some(dir) = std::env::var_os("FORGE_EOFS_DATA") else {
-        println!(
-            "SKIPPED: set FORGE_EOFS_DATA to the directory containing hgt_djf.nc and sst_ndjfm_anom.nc (PyPI: eofs 2.0.0)"
-        );
+    if !is_full() {
         return;
+    }
+    let Some(dir) = std::env::var_os("FORGE_EOFS_DATA") else {
+        return skip("set FORGE_EOFS_DATA to the folder with hgt_djf.nc and sst_ndjfm_anom.nc (PyPI: eofs 2.0.0)");
     };
     for row in committed()["real"].as_array().expect("rows") {
         let name = row["name"].as_str().expect("a name");

@@ -39,7 +39,7 @@ fn every_sample_matches_an_independent_recomputation() {
 
 #[test]
 fn prices_are_within_four_standard_errors_of_closed_forms() {
-    let full = std::env::var_os("FORGE_FULL").is_some();
+    let full = forge_test_support::is_full();
     for row in rows(include_str!("../../../../../../tests/oracles/data/closed_forms.json")) {
         let price = row["price"].as_f64().expect("a price");
         let mut samples = 100_000u64;
