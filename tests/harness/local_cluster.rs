@@ -49,15 +49,37 @@ impl LocalCluster {
 
     /// Like [`LocalCluster::start`], with extra settings and environment variables for each node.
     pub async fn start_with(settings: String, environment: Vec<(String, String)>) -> LocalCluster {
+        let mut cluster = LocalCluster::create(settings, environment).await;
+        cluster.start_first_node().await;
+        cluster
+    }
+
+    /// Like [`LocalCluster::start_with`], but leaves it to [`LocalCluster::start_first_node`] to start the node.
+    pub async fn create(settings: String, environment: Vec<(String, String)>) -> LocalCluster {
         crate::client::install_crypto_provider();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let cluster = expect_ok(Cluster::create(program(environment), dir.path(), None).await);
         let admin_key = cluster.admin_key.clone();
-        let mut cluster = LocalCluster { cluster, _dir: dir, admin_key, settings };
+        let cluster = LocalCluster { cluster, _dir: dir, admin_key, settings };
         cluster.append_settings("n1");
-        cluster.start_node("n1").await;
-        expect_ok(cluster.cluster.issue_credits(CREDITS).await);
         cluster
+    }
+
+    /// Starts the node of a new cluster, and issues credits to the default project.
+    pub async fn start_first_node(&mut self) {
+        self.start_node("n1").await;
+        expect_ok(self.cluster.issue_credits(CREDITS).await);
+    }
+
+    /// Runs the nodes and agents that start from now on under `qemu`, on an emulated `cpu`.
+    pub fn emulate(&mut self, qemu: &Path, cpu: &str) {
+        let (wrapper, native) = (self.new_dir(), program(Vec::new()).path);
+        let script = format!("#!/bin/sh\nexec {qemu:?} -cpu {cpu} {native:?} \"$@\"\n");
+        // If this process wrote the file, a child of another test could inherit it, and running it would fail (ETXTBSY).
+        let mut write = std::process::Command::new("sh");
+        write.args(["-c", r#"printf %s "$0" > "$1" && chmod +x "$1""#, &script]).arg(&wrapper);
+        assert!(write.status().is_ok_and(|status| status.success()), "write {wrapper:?}");
+        self.cluster.program.path = wrapper;
     }
 
     /// Starts a cluster of three voters.

@@ -22,6 +22,12 @@
 
 extern crate alloc;
 
+// Cargo reads `.cargo/config.toml` only if it is started inside the repository.
+const _: &str = env!(
+    "TARGET_CPU",
+    "this binary would run only on CPUs like this one; run Cargo inside the repository, or set TARGET_CPU=x86-64"
+);
+
 pub mod blas;
 mod canonical;
 pub mod cat_model;

@@ -2,6 +2,8 @@
 
 mod dishonest_agent;
 mod jobs;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod older_cpu;
 
 use bytes::Bytes;
 use forge_adapters::Registry;
