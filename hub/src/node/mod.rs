@@ -26,8 +26,8 @@ use self::log_thread::LogThread;
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
-use crate::cluster::peers::{Peers, Refusal};
-use crate::cluster::{removal, upkeep, voters};
+use crate::cluster::peers::Refusal;
+use crate::cluster::{removal, upkeep};
 use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
@@ -58,8 +58,6 @@ use tracing::{error, info, warn};
 pub const STORAGE_EXIT: u8 = 74;
 /// Grace period during shutdown, first for the servers and then for the remaining tasks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for another node to take over leadership.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent links from joining or removed nodes.
 const JOINERS_MAX: usize = 16;
 /// Maximum number of concurrent inbound blob transfers.
@@ -303,7 +301,7 @@ impl Node {
         self.listeners.cancel();
         self.services.peers.announce_shutdown().await;
         if self.hub.is_leader() {
-            hand_over(&self.hub, &self.services.peers).await;
+            self.services.peers.hand_over().await;
         }
         // In-flight requests still need the sequencer and the peer links.
         finish(&mut self.servers).await;
@@ -400,30 +398,6 @@ async fn open(
         stop,
     };
     Ok((transport, core::start(parts)))
-}
-
-/// Transfers leadership to the most up-to-date voter, or to a reserve node if there is no other voter.
-async fn hand_over(hub: &Hub, peers: &Peers) {
-    let is_running = |node| !peers.statuses().is_stopped(node);
-    let voter = voters::successor(&hub.log().status(), is_running);
-    let reserve = peers.member_statuses().into_iter().flatten().find(|m| m.in_reserve && is_running(m.node));
-    let Some(next) = voter.or(reserve.map(|m| m.node)) else { return };
-    if let Err(error) = peers.transfer_leadership(next).await {
-        info!(?error, "shutting down without transferring leadership");
-        return;
-    }
-    let votes = || hub.log().status().members.iter().any(|m| m.node == hub.node() && m.voter);
-    let handed = tokio::time::timeout(HANDOVER_TIMEOUT, async {
-        let mut role = hub.log().role();
-        let _ = role.wait_for(|r| r.leads().is_none()).await;
-        // With two voters, quorum needs both, so keep running until the new leader has demoted this node.
-        while voter.is_none() && votes() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    });
-    if handed.await.is_err() {
-        info!(to = %next, "shutting down before the new leader has taken over");
-    }
 }
 
 fn seed_nodes(file: &NodeFile) -> Vec<SeedNode> {

@@ -6,12 +6,49 @@ use crate::handle::LEADER_RETRY_DELAY;
 use forge_event::NodeId;
 use forge_log::Health;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, warn};
 
 /// How long to retry a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a leader that is shutting down tries to hand over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long it waits for a successor to stand for election before it asks again.
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peers {
+    /// Passes leadership on before a shutdown. Returns once the cluster no longer needs this node, or has no other.
+    ///
+    /// A transfer is only a request. The successor ignores it if it has not stored the whole log yet, and can lose the
+    /// election, so this checks the outcome and tries again.
+    pub async fn hand_over(&self) {
+        let (log, own) = (self.hub.log(), self.hub.node());
+        let handover = async {
+            loop {
+                let status = log.status();
+                let members: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+                let is_running = |node| members.contains(&node) && !self.statuses.is_stopped(node);
+                let Some(next) = voters::handover_target(&status, is_running) else { return };
+                if status.role.leads().is_some() {
+                    match self.transfer_as_leader(next).await {
+                        Ok(()) => _ = timeout(HANDOVER_RETRY_DELAY, log.role().wait_for(|r| r.leads().is_none())).await,
+                        Err(error) => debug!(to = %next, ?error, "leadership transfer failed; will retry"),
+                    }
+                } else {
+                    // With two voters, a quorum needs both, so wait until the new leader has demoted this node.
+                    let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
+                    if voters.len() > 2 || !voters.contains(&own) {
+                        return;
+                    }
+                }
+                tokio::time::sleep(LEADER_RETRY_DELAY).await;
+            }
+        };
+        if timeout(HANDOVER_TIMEOUT, handover).await.is_err() {
+            warn!("shutting down before another node has taken over as leader");
+        }
+    }
+
     /// Asks the leader to transfer leadership to `to`. Returns once the leader has accepted the request.
     ///
     /// # Errors
