@@ -32,6 +32,7 @@ use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
 use axum_server::tls_rustls::RustlsAcceptor;
 use connections::Connections;
+use futures::future::BoxFuture;
 use serde_json::Value;
 use state::RestState;
 use std::io;
@@ -75,11 +76,11 @@ pub fn serve(
     tls: Option<RestTls>,
     limits: RestLimits,
     shutdown: CancellationToken,
-) -> impl Future<Output = Result<(), ServeError>> {
+) -> BoxFuture<'static, Result<(), ServeError>> {
     let (routes, description) = routes::routes().split_for_parts();
     let description = routes::docs::description(&description);
     let state = RestState::new(services, limits, shutdown.clone(), &description);
-    serve_router(router(routes, &description, state), listener, tls, limits, shutdown)
+    Box::pin(serve_router(router(routes, &description, state), listener, tls, limits, shutdown))
 }
 
 async fn serve_router(

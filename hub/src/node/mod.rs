@@ -14,8 +14,6 @@ pub mod offline;
 mod os_limits;
 pub mod recover;
 pub mod restore;
-#[cfg(test)]
-mod tests;
 
 use self::addresses::AddressError;
 use self::certificates::{CertificateError, Certificates};
@@ -44,6 +42,7 @@ use crate::telemetry::metrics::Metrics;
 use forge_event::{Addresses, NodeId};
 use forge_log::{Fault, Log, OpenError, Options, RaftLog};
 use forge_network::{Identity, IdentityError, Incoming, QuicTransport};
+use futures::future::BoxFuture;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -124,7 +123,7 @@ fn cannot_listen(what: &'static str, address: SocketAddr) -> impl Fn(io::Error) 
 /// ```
 pub struct Node {
     pub hub: Hub,
-    services: Services,
+    pub services: Services,
     dir: PathBuf,
     pub name: String,
     /// The bound addresses.
@@ -149,7 +148,12 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn start(dir: &Path, file: NodeFile) -> Result<Node, NodeError> {
+    pub fn start(dir: &Path, file: NodeFile) -> BoxFuture<'_, Result<Node, NodeError>> {
+        // An `async fn` is compiled into each crate that awaits it, along with every task that it spawns.
+        Box::pin(Node::start_subsystems(dir, file))
+    }
+
+    async fn start_subsystems(dir: &Path, file: NodeFile) -> Result<Node, NodeError> {
         let node = file.node(dir)?;
         data_dir::check(dir)?;
         if recover::is_unfinished(dir) {

@@ -24,6 +24,7 @@ use crate::types::Types;
 use crate::witness::Witness;
 use forge_event::NodeId;
 use forge_network::{INBOX_LINKS_MAX, Inbox, Transport};
+use futures::future::BoxFuture;
 use openraft::{Config, Raft, SnapshotPolicy};
 use std::future::Future;
 use std::io;
@@ -85,7 +86,17 @@ impl RaftLog {
     ///
     /// # Errors
     /// [`OpenError`]. After a store error, this node must not vote again.
-    pub async fn start(
+    pub fn start(
+        options: Options,
+        machine: Arc<dyn Machine>,
+        transport: Arc<dyn Transport>,
+        inbox: Inbox,
+    ) -> BoxFuture<'static, Result<(Arc<RaftLog>, Inbox), OpenError>> {
+        // An `async fn` is compiled into each crate that awaits it, and this one would take all of openraft along.
+        Box::pin(RaftLog::open(options, machine, transport, inbox))
+    }
+
+    async fn open(
         options: Options,
         machine: Arc<dyn Machine>,
         transport: Arc<dyn Transport>,

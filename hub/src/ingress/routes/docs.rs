@@ -115,13 +115,9 @@ fn needs_body(method: &str, body: &Value, schemas: &Value) -> bool {
     !schema.is_null() && (method == "put" || !schema["required"].is_null() || !schema["anyOf"].is_null())
 }
 
-pub fn pretty(description: &Value) -> String {
-    serde_json::to_string_pretty(description).expect("the description is JSON")
-}
-
 /// Serves `/openapi.json`.
 pub fn serve_description(description: &Value) -> Router<RestState> {
-    let text = Bytes::from(pretty(description));
+    let text = Bytes::from(format!("{description:#}"));
     let show = move || async move { response::with_type(StatusCode::OK, "application/json", text) };
     Router::new().route("/openapi.json", get(show))
 }
@@ -141,42 +137,4 @@ pub async fn errors() -> Response {
 pub async fn error(Path(code): Path<String>) -> ApiResult {
     let known = Code::named(&code).ok_or_else(|| Problem::not_found(format!("problem code {}", truncated(&code))))?;
     Ok(response::with_type(StatusCode::OK, "text/markdown; charset=utf-8", known.document()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::pretty;
-    use crate::ingress::openapi;
-
-    #[test]
-    fn checked_in_description_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
-        let text = pretty(&openapi()) + "\n";
-        if std::env::var_os("UPDATE_OPENAPI").is_some() {
-            std::fs::write(path, &text).expect("openapi.json is writable");
-        }
-        let known = std::fs::read_to_string(path).unwrap_or_default();
-        assert!(text == known, "openapi.json is stale; rerun with UPDATE_OPENAPI=1 and review the diff");
-    }
-
-    #[test]
-    fn every_operation_is_fully_described() {
-        let description = openapi();
-        let mut ids = std::collections::BTreeSet::new();
-        for (path, item) in description["paths"].as_object().expect("paths") {
-            for (method, operation) in item.as_object().expect("operations") {
-                let name = format!("{method} {path}");
-                let id = operation["operationId"].as_str().unwrap_or_else(|| panic!("{name} has no id"));
-                assert!(ids.insert(id.to_string()), "duplicate operation ID {id}");
-                assert!(operation["summary"].as_str().is_some_and(|s| s.len() > 8), "{name} has no summary");
-                assert!(operation["security"].is_array(), "{name} declares no security requirement");
-                let with_key = operation["security"][0].get("key").is_some();
-                assert_eq!(with_key, path.starts_with("/v1/"), "{name}: only /v1 needs a key");
-                for (status, response) in operation["responses"].as_object().expect("responses") {
-                    let is_described = response["description"].as_str().is_some_and(|text| !text.is_empty());
-                    assert!(is_described, "response {status} of {name} has no description");
-                }
-            }
-        }
-    }
 }

@@ -23,7 +23,6 @@ use forge_projections::World;
 
 use log::ExportedLog;
 use std::net::TcpListener;
-use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +94,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
 pub async fn serve(services: Services, listener: TcpListener, end: impl Future<Output = ()>) -> Result<(), ServeError> {
     let stop = CancellationToken::new();
     let limits = RestLimits::of(&LimitsConfig::default(), DESCRIPTORS);
-    let mut serving = pin!(ingress::serve(services, listener, None, limits, stop.clone()));
+    let mut serving = ingress::serve(services, listener, None, limits, stop.clone());
     tokio::select! { biased;
         served = &mut serving => return served,
         () = end => stop.cancel(),

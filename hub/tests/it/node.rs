@@ -1,14 +1,14 @@
 //! Tests that need a real data directory.
 
-use super::Node;
-use super::config::{Listen, NodeFile};
-use super::data_dir::FORMAT;
-use super::init::{self, Founded, Settings};
-use super::recover::recover;
-use super::restore::{self, RestoreError};
-use crate::storage::backup::{BackupFolder, BackupSource};
-use crate::storage::past::Moment;
 use forge_event::{Fact, ProjectCreated, RequestOrigin};
+use forge_hub::node::Node;
+use forge_hub::node::config::{Listen, NodeFile};
+use forge_hub::node::data_dir::FORMAT;
+use forge_hub::node::init::{self, Founded, Settings};
+use forge_hub::node::recover::recover;
+use forge_hub::node::restore::{self, RestoreError};
+use forge_hub::storage::backup::{BackupFolder, BackupSource};
+use forge_hub::storage::past::Moment;
 use forge_projections::Command;
 use std::net::{Ipv4Addr, SocketAddr};
 use tempfile::TempDir;
