@@ -2,7 +2,7 @@
 
     FORGE=target/dist/forge CALLS=100000 python simulations/benches/python_calls.py [forge] [ray] [dask]
 
-Needs `requirements-python-calls.txt`; a missing peer is reported as skipped. Every tool is called in its default way,
+Needs `requirements.txt`; a missing peer is reported as skipped. Every tool is called in its default way,
 on warm workers, one tool at a time. Ray and Dask then schedule each call, while `hub.map` batches them, so the peers
 are also measured with batches of the same size made by hand. Only Forge Hub records the results durably and runs the
 calls in a sandbox. Prints NDJSON.
