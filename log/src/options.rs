@@ -52,6 +52,18 @@ impl Default for Timing {
     }
 }
 
+impl Timing {
+    /// Returns these timeouts with heartbeats and elections `multiplier` times as slow.
+    pub fn times(self, multiplier: u64) -> Timing {
+        Timing {
+            heartbeat_ms: self.heartbeat_ms * multiplier,
+            election_ms_min: self.election_ms_min * multiplier,
+            election_ms_max: self.election_ms_max * multiplier,
+            ..self
+        }
+    }
+}
+
 /// Configuration for opening a log.
 pub struct Options {
     pub node: NodeId,

@@ -5,7 +5,7 @@ use forge_local_cluster::{WAIT, wait_until};
 /// Waits for a future.
 ///
 /// # Panics
-/// After 40 seconds, with `what` in the message.
+/// After [`WAIT`], with `what` in the message.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = tokio::time::timeout(WAIT, future).await;
     done.unwrap_or_else(|_| panic!("timed out after {} s waiting for: {what}", WAIT.as_secs()))
@@ -14,7 +14,7 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 /// Calls `poll` until it returns `Some`.
 ///
 /// # Panics
-/// After 40 seconds, with `what` in the message.
+/// After [`WAIT`], with `what` in the message.
 pub async fn until<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> T {
     wait_until(what, poll).await.unwrap_or_else(|error| panic!("{error}"))
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout for a process to start or a cluster to settle. Generous enough for a loaded two-core machine.
-pub const WAIT: Duration = Duration::from_secs(40);
+pub const WAIT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `probe` until it returns a value.

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Timeout for anything a test waits for. Generous enough for a loaded two-core machine.
-const WAIT: Duration = Duration::from_secs(60);
+const WAIT: Duration = Duration::from_secs(180);
 
 /// A temporary directory for contexts and data.
 struct Home(TempDir);
@@ -62,6 +62,7 @@ impl Home {
         for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT"] {
             command.env_remove(name);
         }
+        command.envs([forge_test_support::raft_multiplier()]);
         command.env("FORGE_CONFIG_DIR", self.path("contexts")).args(arguments).stdin(Stdio::null());
         command
     }

@@ -259,13 +259,7 @@ async fn misconfigured_store_fails_startup_with_a_reason(
 }
 
 fn assert_no_file_contains(dir: &Path, secret: &str) {
-    for entry in std::fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            assert_no_file_contains(&path, secret);
-        } else {
-            let file = std::fs::read(&path).expect("a file");
-            assert!(!String::from_utf8_lossy(&file).contains(secret), "{}", path.display());
-        }
-    }
+    let mut grep = std::process::Command::new("grep");
+    let found = grep.args(["-rlF", secret]).arg(dir).output().expect("grep runs");
+    assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
