@@ -150,7 +150,7 @@ impl Faults {
     /// # Errors
     /// All faults, in order of discovery.
     pub fn finish<T>(self, value: Option<T>) -> Result<T, Vec<SpecFault>> {
-        debug_assert!(value.is_some() || !self.is_empty(), "validation failed without a fault");
+        assert!(value.is_some() || !self.is_empty(), "validation failed without a fault");
         value.filter(|_| self.is_empty()).ok_or(self.0)
     }
 }
