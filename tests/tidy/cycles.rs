@@ -82,6 +82,11 @@ fn cli_modules_are_acyclic() {
 }
 
 #[test]
+fn agent_modules_are_acyclic() {
+    assert_none(violations(&TREE.sources, "hub/agent/src/"));
+}
+
+#[test]
 fn hub_modules_are_acyclic() {
     assert_none(violations(&TREE.sources, "hub/src/"));
 }

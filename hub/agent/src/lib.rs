@@ -4,46 +4,37 @@
 //!
 //! An agent only opens outgoing connections. The protocol logic for leases, results and signatures is in
 //! `forge_protocol::AgentSession`; this crate performs the I/O and runs the compute threads.
+//!
+//! Each module depends only on modules listed below it:
+//!
+//! * `daemon`: configuration, enrolment, the reconnect loop and shutdown
+//! * `work`: the shard queue, the compute threads and the upload of what tasks leave behind
+//! * [`session`], [`executors`]: one connection to a hub; the code that runs each kind of shard
+//! * [`attempt`], [`runner`]: a task's logs and output files; the sandbox
+//! * [`blobs`]: downloads, uploads and their cache
+//! * `data_dir`, [`machine`]: what an agent remembers across restarts; its processors, memory and disk
 
-mod activity;
-mod agent;
 pub mod attempt;
 pub mod blobs;
-pub mod capabilities;
-mod config;
 mod daemon;
-mod dishonest;
-mod disk;
-mod end;
-mod enrol;
-mod epoch_file;
-pub mod executor;
+mod data_dir;
 pub mod executors;
-mod fleet;
-pub mod interpreters;
 pub mod machine;
-mod moved_hub;
-mod packs;
-mod pool;
-mod replace_key;
-mod report;
 pub mod runner;
-mod running_file;
 pub mod session;
-mod status;
-mod store;
-mod streams;
 mod work;
 
-pub use agent::{AgentHandle, Stopped};
-pub use config::AgentConfig;
-pub use daemon::{RunError, RunOptions};
-pub use enrol::{EnrolError, Enrolled};
-pub use executor::{Executor, Registry};
-pub use fleet::{DialError, Fleet, StartError};
+pub use daemon::agent::{AgentHandle, Stopped};
+pub use daemon::capabilities;
+pub use daemon::config::AgentConfig;
+pub use daemon::enrol::{EnrolError, Enrolled};
+pub use daemon::fleet::{DialError, Fleet, StartError};
+pub use daemon::lifecycle::{RunError, RunOptions};
+pub use daemon::moved_hub::MovedHub;
+pub use daemon::replace_key::ReplaceKeyError;
+pub use daemon::status::StatusError;
+pub use data_dir::{StoreError, Stored};
+pub use executors::python::interpreters::{Python, PythonError};
+pub use executors::{Executor, Registry};
 pub use forge_kernels::host;
 pub use forge_network::{Identity, IdentityError};
-pub use moved_hub::MovedHub;
-pub use replace_key::ReplaceKeyError;
-pub use status::StatusError;
-pub use store::{StoreError, Stored};

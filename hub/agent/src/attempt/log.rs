@@ -1,6 +1,6 @@
 //! The first and the last bytes that a task has printed.
 
-use crate::disk;
+use crate::machine::disk;
 use forge_projections::adapter::Fault;
 use forge_protocol::log::{LogPart, Stream, part_at};
 use std::fs::{self, File};

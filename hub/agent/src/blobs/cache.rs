@@ -3,7 +3,7 @@
 //! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
 
-use crate::disk;
+use crate::machine::disk;
 use forge_event::Digest;
 use forge_event::digest::unhex;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash};

@@ -10,7 +10,7 @@ mod cache;
 pub(crate) mod tests;
 mod transfer;
 
-use crate::{disk, runner};
+use crate::machine::disk;
 use cache::{Cache, Entry};
 use forge_event::Digest;
 use forge_kernels::host::Stop;
@@ -54,7 +54,7 @@ impl Blobs {
     /// The cache exceeds `cache_bytes_max` only while running shards have more than that open.
     pub fn new(data: &Path, cache_bytes_max: u64, runtime: Handle) -> Blobs {
         let cache = Cache::open(data.join(FOLDER), cache_bytes_max);
-        Blobs { cache, transfers: Transfers::default(), scratch: data.join(runner::FOLDER), runtime }
+        Blobs { cache, transfers: Transfers::default(), scratch: data.join(disk::SCRATCH_FOLDER), runtime }
     }
 }
 

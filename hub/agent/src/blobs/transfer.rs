@@ -2,7 +2,7 @@
 //!
 //! A hub may redirect a download to its object store. If that is unreachable, the agent falls back to the hub.
 
-use crate::{disk, runner};
+use crate::machine::disk;
 use bytes::Bytes;
 use forge_event::{Digest, ShardReportedFailed};
 use forge_projections::adapter::Fault;
@@ -78,7 +78,7 @@ impl Upload {
             Upload::Memory(bytes) => target.write_all_at(bytes, 0),
             Upload::File { file, bytes } => {
                 let mut buffer = Vec::new();
-                runner::split(0..*bytes).try_for_each(|part| {
+                disk::split(0..*bytes).try_for_each(|part| {
                     buffer.resize((part.end - part.start) as usize, 0);
                     file.read_exact_at(&mut buffer, part.start)?;
                     target.write_all_at(&buffer, part.start)
@@ -90,7 +90,7 @@ impl Upload {
     /// Returns a request body. It is sent by the connection's task, which may outlive the request, so it checks
     /// `cancelled` itself.
     fn body(&self, cancelled: Arc<AtomicBool>) -> reqwest::Body {
-        let parts = futures::stream::iter(runner::split(0..self.bytes()));
+        let parts = futures::stream::iter(disk::split(0..self.bytes()));
         let parts = match self {
             Upload::Memory(bytes) => {
                 let bytes = bytes.clone();

@@ -3,16 +3,21 @@
 
 pub mod climate_pca;
 pub mod command;
+mod dishonest;
 pub mod ffmpeg;
+mod idle;
 pub mod null;
 pub mod python;
+mod registry;
 
-use crate::config::AgentConfig;
-use crate::executor::Executor;
-use crate::runner;
+pub use registry::{Executor, Registry};
+
+use crate::machine::disk;
+use crate::runner::{self, Sandbox};
 use forge_adapters::TASK_KINDS;
 use forge_kernels::host::{Host, Stop};
-use std::path::Path;
+use python::interpreters::Python;
+use std::path::{Path, PathBuf};
 
 /// Computes one shard: payload in, result out.
 pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
@@ -32,19 +37,25 @@ pub fn kinds() -> Vec<&'static str> {
     BUILT_IN.iter().map(|(kind, _)| *kind).chain(TASK_KINDS).collect()
 }
 
+/// What an agent offers to the tasks that run its clients' own code. A size of 0 is unknown.
+#[derive(Debug, Default)]
+pub struct TaskConfig {
+    pub(crate) data: PathBuf,
+    pub(crate) cores: u32,
+    pub(crate) scratch_bytes: u64,
+    pub(crate) cache_bytes: u64,
+    pub(crate) gpu: Option<String>,
+    pub(crate) allows_network: bool,
+    pub(crate) launcher: Vec<String>,
+    pub(crate) pythons: Vec<Python>,
+}
+
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,
 /// because their executors belong to one agent.
-pub(crate) fn register_tasks(config: &mut AgentConfig) {
-    fn add(config: &mut AgentConfig, executor: impl Executor) {
-        if config.registry.find(executor.kind(), executor.version()).is_none() {
-            config.registry = config.registry.clone().with(executor);
-        }
-    }
-    let Some(sandbox) = command::sandbox(config) else { return };
+pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) {
     let commands = command::Commands::new(config, sandbox);
-    let calls = python::Calls::new(config, &commands);
-    add(config, commands);
-    add(config, calls);
+    registry.add_fallback(python::Calls::new(config, &commands));
+    registry.add_fallback(commands);
 }
 
 /// Readies the data directory of an agent that is starting: hides it from tasks, removes leftover scratch files and,
@@ -52,7 +63,7 @@ pub(crate) fn register_tasks(config: &mut AgentConfig) {
 pub(crate) fn prepare(data: &Path) {
     runner::hide(data);
     runner::sweep(data);
-    ffmpeg::version_text(&data.join(runner::FOLDER));
+    ffmpeg::version_text(&data.join(disk::SCRATCH_FOLDER));
 }
 
 #[cfg(test)]

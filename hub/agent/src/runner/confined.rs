@@ -1,9 +1,8 @@
 //! The confined process: gives up its privileges once, then runs one task after another.
 
 use super::message::{self, End, Profile, Ready, Report};
-use super::platform;
-use super::request::{Program, Task, on_path};
-use crate::executors::climate_pca;
+use super::request::{Action, ProcessSpec, on_path};
+use super::{netcdf4, platform};
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, geteuid, getuid, setrlimit, wait};
@@ -28,12 +27,12 @@ pub fn main() -> io::Result<()> {
     ready.map_err(io::Error::other)?;
     loop {
         let (order, channel) = message::receive_order(&supervisor)?;
-        let report = match order.task {
-            Task::Probe => Report::new(End::Exited(0), false),
-            Task::Netcdf4 { variable, first } => {
-                Report::new(End::Exited(climate_pca::read_in_sandbox(variable.as_deref(), first)), false)
+        let report = match order.action {
+            Action::Probe => Report::new(End::Exited(0), false),
+            Action::Netcdf4 { variable, first } => {
+                Report::new(End::Exited(netcdf4::main(variable.as_deref(), first)), false)
             }
-            Task::Program(program) => run(&program, channel, &profile)?,
+            Action::Exec(program) => run(&program, channel, &profile)?,
         };
         message::send(&supervisor, &report)?;
     }
@@ -56,7 +55,7 @@ fn confine(profile: &Profile) -> io::Result<()> {
 }
 
 /// Runs a program. A worker has a `channel`, and is the runner's last task.
-fn run(program: &Program, channel: Option<OwnedFd>, profile: &Profile) -> io::Result<Report> {
+fn run(program: &ProcessSpec, channel: Option<OwnedFd>, profile: &Profile) -> io::Result<Report> {
     let (is_command, is_worker) = (profile.commands.is_some(), channel.is_some());
     if is_command {
         // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
@@ -87,7 +86,7 @@ fn run(program: &Program, channel: Option<OwnedFd>, profile: &Profile) -> io::Re
 }
 
 /// Starts a program as `execvp` would. `Command` could do the search, but would then use `fork`, which is slower.
-fn spawn(program: &Program, stdin: Option<OwnedFd>, is_group_leader: bool) -> Result<Child, Errno> {
+fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -> Result<Child, Errno> {
     let path = if program.path.contains('/') {
         PathBuf::from(&program.path)
     } else {

@@ -1,7 +1,7 @@
 //! Limits the disk space that the inputs of commands take in an agent's workspaces.
 
 use super::usage::ENTRY_BYTES;
-use crate::disk;
+use crate::machine::disk;
 use forge_adapters::command::InputFile;
 use forge_kernels::host::Stop;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::message::{End, Order, Profile};
 use super::process::{Runner, killed, unavailable};
 use super::readable;
-use super::request::{Isolation, Limits, Task};
+use super::request::{Action, Isolation, Limits};
 use super::scratch::Scratch;
 use forge_event::Resources;
 use forge_kernels::host::Stop;
@@ -61,7 +61,7 @@ impl Sandbox {
     /// The reason why it does not.
     pub fn check(&self, folder: &Path) -> Result<(), String> {
         let limits = Limits::new(Resources::NONE, PROBE_TIME_MAX);
-        match Scratch::new(folder).and_then(|scratch| self.run(Task::Probe, &scratch, limits, &mut || Ok(()))) {
+        match Scratch::new(folder).and_then(|scratch| self.run(Action::Probe, &scratch, limits, &mut || Ok(()))) {
             Ok(0) => Ok(()),
             Err(Stop::Failed { detail, .. }) => Err(detail),
             other => Err(format!("the sandbox probe ended with {other:?}")),
@@ -83,24 +83,24 @@ impl Sandbox {
     /// | `sandbox-unavailable` | the task could not be confined or started |
     pub fn run(
         &self,
-        task: Task,
+        action: Action,
         scratch: &Scratch,
         limits: Limits,
         mut tick: &mut dyn FnMut() -> Result<(), Stop>,
     ) -> Result<i32, Stop> {
-        let own: &[String] = if let Task::Program(program) = &task { &program.readable } else { &[] };
+        let own: &[String] = if let Action::Exec(program) = &action { &program.readable } else { &[] };
         let readable = readable::resolve(own.iter().map(PathBuf::from));
         let input_inodes = scratch.blob_inodes();
         let profile = Profile { isolation: self.isolation, limits, readable, input_inodes, commands: None };
         let files = [scratch.create(STDOUT)?, scratch.create(LOG)?];
         let mut runner = Runner::start(&self.program, scratch.base(), &profile, Some(files), &mut tick)?;
-        let order = Order { task, input_bytes: 0, is_worker: false };
-        outcome(runner.run(&order, &mut tick)?.end, &order.task, limits)
+        let order = Order { action, input_bytes: 0, is_worker: false };
+        outcome(runner.run(&order, &mut tick)?.end, &order.action, limits)
     }
 }
 
-fn outcome(end: End, task: &Task, limits: Limits) -> Result<i32, Stop> {
-    let name = task.name();
+fn outcome(end: End, action: &Action, limits: Limits) -> Result<i32, Stop> {
+    let name = action.name();
     let mebibytes = |limit: Option<u64>| limit.unwrap_or_default().div_ceil(1 << 20);
     let (code, detail) = match end {
         End::Exited(code) => return Ok(code),
@@ -113,7 +113,7 @@ fn outcome(end: End, task: &Task, limits: Limits) -> Result<i32, Stop> {
         }
         End::TimeExceeded => ("time-limit", format!("{name} exceeded its time limit of {} s", limits.time.as_secs())),
         End::NotExecuted(errno) => {
-            let path = if let Task::Program(program) = task { &program.path } else { name };
+            let path = if let Action::Exec(program) = action { &program.path } else { name };
             let error = io::Error::from_raw_os_error(errno);
             return Err(unavailable(format!("cannot run {path} as the sandbox's user: {error}")));
         }

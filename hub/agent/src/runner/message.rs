@@ -3,7 +3,7 @@
 //! Each runner process has a socket to its parent as its standard input. It receives a [`Profile`] and answers with
 //! [`Ready`]. Then it answers each [`Order`] with a [`Report`], which a supervisor wraps in a [`Status`].
 
-use super::request::{Isolation, Limits, Task};
+use super::request::{Action, Isolation, Limits};
 use forge_adapters::encoding::{decode, encode};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, FdFlags, fcntl_setfd, retry_on_intr};
@@ -63,7 +63,7 @@ pub type Ready = Result<(), String>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
-    pub task: Task,
+    pub action: Action,
     /// The size of the inputs that only this task has, which is added to the limit on scratch space.
     pub input_bytes: u64,
     /// Whether the task is a worker. The order is then followed by a socket, which becomes its standard input.

@@ -8,7 +8,7 @@
 //!
 //! * The *supervisor* is not confined and never reads a client's bytes. It enforces the limits, and kills all its
 //!   descendants when a task leaves any behind or its socket to the agent closes, which happens however the agent dies.
-//! * The *confined process* gives up its privileges once, then runs each [`Task`] that it is sent.
+//! * The *confined process* gives up its privileges once, then runs each [`Action`] that it is sent.
 //!
 //! Together they are a *runner*. Both start with an empty environment. [`Sandbox::run`] starts a runner for a single
 //! task, a `Workspace` keeps one for the commands of a job, and a `Worker` is a single task that serves many requests.
@@ -18,6 +18,7 @@ mod confined;
 mod input_space;
 mod launch;
 mod message;
+pub(crate) mod netcdf4;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;
@@ -37,9 +38,9 @@ pub(crate) use message::{End, NOBODY, Report, USER, Usage};
 pub(crate) use process::{Observer, killed};
 pub use readable::{grant, hide};
 pub(crate) use request::on_path;
-pub use request::{Isolation, Limits, Program, Task};
+pub use request::{Action, Isolation, Limits, ProcessSpec};
 pub use scratch::Scratch;
-pub(crate) use scratch::{FOLDER, split, sweep};
+pub(crate) use scratch::sweep;
 pub(crate) use worker::{Halt, Worker};
 pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
 

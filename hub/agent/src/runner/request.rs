@@ -74,12 +74,12 @@ impl Limits {
     }
 }
 
-/// What runs in the sandbox.
+/// What a task in the sandbox does.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Task {
+pub enum Action {
     /// Exits as soon as it is confined.
     Probe,
-    Program(Program),
+    Exec(ProcessSpec),
     /// Reads a slab of a variable of a NetCDF-4 file, from sample `first` on.
     Netcdf4 {
         variable: Option<String>,
@@ -87,20 +87,20 @@ pub enum Task {
     },
 }
 
-impl Task {
+impl Action {
     /// Returns the task's name in error messages.
     pub(super) fn name(&self) -> &str {
         match self {
-            Task::Probe => "the sandbox probe",
-            Task::Program(program) => &program.name,
-            Task::Netcdf4 { .. } => "the NetCDF-4 reader",
+            Action::Probe => "the sandbox probe",
+            Action::Exec(program) => &program.name,
+            Action::Netcdf4 { .. } => "the NetCDF-4 reader",
         }
     }
 }
 
 /// A program of the agent's machine, and how to start it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Program {
+pub struct ProcessSpec {
     pub name: String,
     /// Absolute, relative to the working directory, or a name to look up on the `PATH` in `environment`.
     pub path: String,
@@ -112,18 +112,18 @@ pub struct Program {
     pub readable: Vec<String>,
 }
 
-impl Program {
+impl ProcessSpec {
     /// Looks up a program on the agent's `PATH`.
     ///
     /// It may read the libraries that are installed next to it, and start later matches, as a wrapper script does.
-    pub fn find(name: &str) -> Option<Program> {
+    pub fn find(name: &str) -> Option<ProcessSpec> {
         let search_path = std::env::var("PATH").ok()?;
         let matches: Vec<PathBuf> = on_path(name, &search_path).filter_map(|path| path.canonicalize().ok()).collect();
         let path = matches.first()?.to_str()?.to_owned();
         let prefixes = matches.iter().filter_map(|path| path.parent().filter(|bin| bin.ends_with("bin"))?.parent());
         let libraries = prefixes.flat_map(|prefix| [prefix.join("lib"), prefix.join("lib64")]);
         let readable = libraries.chain(readable::granted()).chain(matches.iter().cloned());
-        Some(Program {
+        Some(ProcessSpec {
             name: name.into(),
             path,
             arguments: Vec::new(),

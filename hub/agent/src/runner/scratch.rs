@@ -5,7 +5,7 @@
 use super::message::WORK;
 use super::tree;
 use crate::blobs::ShardBlobs;
-use crate::disk;
+use crate::machine::disk::{self, split};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::Fault;
@@ -18,9 +18,6 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The parent of all scratch directories, relative to the agent's data directory.
-pub const FOLDER: &str = "scratch";
-const COPY_BYTES: u64 = 1 << 20;
 /// The agent's data structures for a file's contents take at most this multiple of its size.
 const PARSED_FACTOR: u64 = 4;
 /// Maximum size of a file that is read into memory, whatever the shard has reserved.
@@ -28,7 +25,7 @@ const READ_BYTES_MAX: u64 = 1 << 30;
 
 /// Removes what a killed agent left in the scratch space of this data directory.
 pub fn sweep(data: &Path) {
-    remove_tree(&data.join(FOLDER));
+    remove_tree(&data.join(disk::SCRATCH_FOLDER));
 }
 
 fn remove_tree(folder: &Path) {
@@ -232,12 +229,6 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         remove_tree(&self.base);
     }
-}
-
-/// Splits a range into parts that are small enough to buffer.
-pub(crate) fn split(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let end = range.end;
-    range.step_by(COPY_BYTES as usize).map(move |first| first..end.min(first + COPY_BYTES))
 }
 
 /// Copies a range of a blob to the same offset in `file`.

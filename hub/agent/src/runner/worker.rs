@@ -5,7 +5,7 @@
 
 use super::message::{self, End, Order, Status, Usage};
 use super::process::{Observer, Runner, TICK_INTERVAL, lost, unavailable};
-use super::request::{Program, Task};
+use super::request::{Action, ProcessSpec};
 use super::supervisor::sample_interval;
 use super::workspace::Workspace;
 use forge_kernels::host::Stop;
@@ -51,11 +51,11 @@ impl Worker {
     ///
     /// # Errors
     /// An error from `observer`, or `sandbox-unavailable`.
-    pub fn start(mut workspace: Workspace, program: Program, observer: &mut dyn Observer) -> Result<Worker, Stop> {
+    pub fn start(mut workspace: Workspace, program: ProcessSpec, observer: &mut dyn Observer) -> Result<Worker, Stop> {
         let runner = workspace.take_runner(observer)?;
         let pair = UnixStream::pair().and_then(|pair| pair.0.set_nonblocking(true).map(|()| pair));
         let (channel, theirs) = pair.map_err(|error| unavailable(format!("cannot create a socket: {error}")))?;
-        let order = Order { task: Task::Program(program), input_bytes: 0, is_worker: true };
+        let order = Order { action: Action::Exec(program), input_bytes: 0, is_worker: true };
         message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
         let (usage, attended) = (Usage::default(), Instant::now());
         let measure_at = attended + sample_interval(Duration::ZERO);

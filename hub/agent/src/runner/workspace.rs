@@ -7,11 +7,12 @@ use super::launch::Sandbox;
 use super::message::{CommandProfile, HOME, MOUNTED_BASE, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
 use super::readable;
-use super::request::{Limits, Program, Task};
-use super::scratch::{Scratch, split, unwritable};
+use super::request::{Action, Limits, ProcessSpec};
+use super::scratch::{Scratch, unwritable};
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
 use crate::blobs::ShardBlobs;
+use crate::machine::disk::split;
 use forge_adapters::command::InputFile;
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{AtFlags, CWD, Mode, fchmod, linkat, mkdirat, renameat};
@@ -220,8 +221,8 @@ impl Workspace {
     ///
     /// # Errors
     /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
-    pub fn run(&mut self, program: Program, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        let order = Order { task: Task::Program(program), input_bytes: self.own_input_bytes, is_worker: false };
+    pub fn run(&mut self, program: ProcessSpec, observer: &mut dyn Observer) -> Result<Report, Stop> {
+        let order = Order { action: Action::Exec(program), input_bytes: self.own_input_bytes, is_worker: false };
         self.runner(observer)?.run(&order, observer)
     }
 

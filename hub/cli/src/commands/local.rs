@@ -429,7 +429,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             config.kinds = kinds;
             commands.configure(&mut config)?;
             config.region = region.unwrap_or_default();
-            config.gpu = gpu.or_else(forge_agent::capabilities::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
+            config.gpu = gpu.or_else(forge_agent::machine::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
             config.software = software;
             if lie {
                 config.registry = Registry::dishonest();

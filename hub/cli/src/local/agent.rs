@@ -3,7 +3,7 @@
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use clap::Args;
-use forge_agent::interpreters::Python;
+use forge_agent::Python;
 use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};

@@ -4,7 +4,7 @@ use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
-use forge_agent::interpreters::Python;
+use forge_agent::Python;
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
@@ -217,7 +217,7 @@ async fn start_agents(
             let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
             config.commands = CommandConsent { projects, network: true, unconfined };
             config.pythons = pythons.to_vec();
-            config.gpu = forge_agent::capabilities::nvidia_gpus();
+            config.gpu = forge_agent::machine::nvidia_gpus();
         }
         agents.push(fleet.start(config).await?);
     }

@@ -1,7 +1,7 @@
 //! The command line and the environment of a task, and the reason if it does not start.
 
 use super::gpus;
-use crate::runner::{self, Program, Workspace, readable, tree};
+use crate::runner::{self, ProcessSpec, Workspace, readable, tree};
 use forge_adapters::command::check_path;
 use forge_event::LeaseId;
 use forge_kernels::host::Stop;
@@ -84,7 +84,7 @@ impl Environment {
         cores: u32,
         visible_gpus: String,
         workspace: &Workspace,
-    ) -> Program {
+    ) -> ProcessSpec {
         let mut variables = self.variables.clone();
         variables.extend(THREAD_COUNTS.map(|name| (name.to_owned(), cores.to_string())));
         variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
@@ -98,7 +98,7 @@ impl Environment {
         let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();
         let environment = variables.into_iter().collect();
-        Program { path: name.clone(), name, arguments: words.collect(), environment, readable: Vec::new() }
+        ProcessSpec { path: name.clone(), name, arguments: words.collect(), environment, readable: Vec::new() }
     }
 
     /// Explains why the program `name` could not be executed. It reveals nothing about files outside the agent's `PATH`.

@@ -1,6 +1,6 @@
 //! Gives each running task GPUs of its own.
 
-use crate::capabilities::gpu_model;
+use crate::machine::gpu_model;
 use forge_kernels::host::Stop;
 use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -4,28 +4,29 @@
 
 mod environment;
 pub(super) mod gpus;
-mod idle;
 mod outputs;
 mod sandboxes;
 
 pub(super) use sandboxes::Sandboxes;
 
+use super::idle::Idle;
+use super::{Executor, TaskConfig};
 use crate::attempt::{Attempt, Log, Logs, Stream};
-use crate::config::AgentConfig;
-use crate::executor::Executor;
 use crate::machine;
-use crate::runner::{self, End, Isolation, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
+use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
 };
 use forge_event::JobId;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Fault};
-use idle::Idle;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
+
+/// How long a workspace is kept: longer than the hub takes to send a job's next task.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Runs the commands of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub struct Commands {
     sandboxes: Arc<Sandboxes>,
     /// The programs that running tasks and idle workspaces hold.
     programs: Mutex<Vec<(Slice, Weak<Program>)>>,
-    idle: Idle<Key, (Workspace, Arc<Program>)>,
+    idle: Arc<Idle<(Key, Workspace, Arc<Program>)>>,
 }
 
 /// What a workspace is fixed to. Tasks with the same key can use it in turn.
@@ -48,19 +49,13 @@ struct Key {
     writable_folders: BTreeSet<String>,
 }
 
-/// Returns the sandbox in which an agent runs commands, if it has one.
-pub(crate) fn sandbox(config: &AgentConfig) -> Option<Sandbox> {
-    let strongest = runner::sandbox(&std::env::temp_dir()).ok()?;
-    Some(strongest.at(if config.skips_command_sandbox { Isolation::Process } else { strongest.isolation() }))
-}
-
 impl Commands {
     /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
-    pub fn new(config: &AgentConfig, sandbox: Sandbox) -> Commands {
+    pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Commands {
         Commands {
             sandboxes: Arc::new(Sandboxes::new(config, sandbox)),
             programs: Mutex::default(),
-            idle: Idle::new(config.slots.max(1) as usize),
+            idle: Idle::new(config.cores as usize, |_, idle| idle <= IDLE_TIME_MAX),
         }
     }
 
@@ -85,7 +80,7 @@ impl Commands {
     }
 
     fn workspace(&self, key: &Key, program: &Program, host: &mut dyn Host) -> Result<Workspace, Stop> {
-        if let Some((workspace, _)) = self.idle.take(key) {
+        if let Some((_, workspace, _)) = self.idle.take(|(known, ..)| known == key) {
             return Ok(workspace);
         }
         let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().network);
@@ -161,7 +156,7 @@ impl Executor for Commands {
         if (concluded.is_ok() || is_untouched)
             && let Some(workspace) = workspace.reset()
         {
-            self.idle.put(key, (workspace, program));
+            self.idle.put((key, workspace, program));
         }
         let fields = fields(logs.of(Stream::Stdout))?;
         Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())

@@ -2,9 +2,9 @@
 
 use super::environment::Environment;
 use super::gpus::{self, Assigned, Gpus};
-use crate::config::AgentConfig;
-use crate::disk;
-use crate::runner::{self, Access, InputSpace, Limits, Program, Sandbox, SharedInputs, Workspace};
+use crate::executors::TaskConfig;
+use crate::machine::disk;
+use crate::runner::{self, Access, InputSpace, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::Outcome;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
@@ -28,17 +28,17 @@ pub struct Sandboxes {
 
 impl Sandboxes {
     /// Also [hides](runner::hide) the agent's data directory.
-    pub fn new(config: &AgentConfig, sandbox: Sandbox) -> Sandboxes {
+    pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Sandboxes {
         runner::hide(&config.data);
-        let scratch_bytes = config.disk_bytes - config.cache_bytes();
+        let scratch_bytes = config.scratch_bytes;
         Sandboxes {
             sandbox,
-            scratch: config.data.join(runner::FOLDER),
+            scratch: config.data.join(disk::SCRATCH_FOLDER),
             environment: Environment::new(config.launcher.clone()),
             input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
             gpus: Gpus::detect(config.gpu.as_deref()),
-            allows_network: config.commands.network,
-            cores: config.slots.max(1),
+            allows_network: config.allows_network,
+            cores: config.cores,
             scratch_bytes,
         }
     }
@@ -94,7 +94,7 @@ impl Sandboxes {
         reserved: Resources,
         gpus: &Assigned,
         workspace: &Workspace,
-    ) -> Program {
+    ) -> ProcessSpec {
         let visible_gpus = gpus.names(self.sandbox.isolation().confines_files());
         self.environment.program(argv, variables, lease, reserved.cores.clamp(1, self.cores), visible_gpus, workspace)
     }

@@ -16,7 +16,7 @@ mod tool;
 mod tracks;
 mod video;
 
-use crate::capabilities::cpu_class;
+use crate::machine::cpu_class;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{Payload, ProbeResult, Task};

@@ -1,7 +1,7 @@
 //! Runs `ffmpeg` and `ffprobe` in the sandbox, and follows their progress.
 
-use crate::disk;
-use crate::runner::{self, LOG, Limits, Program, STDOUT, Scratch, Task};
+use crate::machine::disk;
+use crate::runner::{self, Action, LOG, Limits, ProcessSpec, STDOUT, Scratch};
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::stages::{BlobRef, OUTPUT_BYTES_MAX};
 use forge_event::Resources;
@@ -223,7 +223,7 @@ pub fn version_text(folder: &Path) -> Option<&'static str> {
         Ok(scratch.text(STDOUT)?)
     };
     let find = || {
-        Program::find("ffmpeg")?;
+        ProcessSpec::find("ffmpeg")?;
         let text = ask("ffprobe").and_then(|_| ask("ffmpeg"));
         if let Err(Stop::Failed { detail, .. }) = &text {
             tracing::warn!(
@@ -244,10 +244,10 @@ fn run(
     tick: &mut dyn FnMut() -> Result<(), Stop>,
 ) -> Result<Result<(), ToolError>, Stop> {
     let missing = || Stop::failed("ffmpeg-missing", format!("`{tool}` is not on the agent's PATH"));
-    let mut program = Program::find(tool).ok_or_else(missing)?;
+    let mut program = ProcessSpec::find(tool).ok_or_else(missing)?;
     program.arguments.extend(args.split_whitespace().map(String::from));
     program.environment.extend(ENVIRONMENT.map(|(name, value)| (name.into(), value.into())));
-    let code = runner::sandbox(scratch.base())?.run(Task::Program(program), scratch, limits, tick)?;
+    let code = runner::sandbox(scratch.base())?.run(Action::Exec(program), scratch, limits, tick)?;
     let log = if code == 0 { String::new() } else { summarize_log(scratch) };
     // On a full disk, ffmpeg may succeed with a truncated file or fail without a message.
     if disk::is_full(scratch.base()) || DISK_FULL_MESSAGES.iter().any(|message| log.contains(message)) {

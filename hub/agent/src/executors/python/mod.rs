@@ -4,15 +4,14 @@
 //! The agent never unpickles anything.
 
 mod batch;
+pub(crate) mod interpreters;
 mod process;
 mod records;
 mod warm;
 
 use super::command::{Capture, Commands, Sandboxes, attempt_of};
+use super::{Executor, TaskConfig};
 use crate::attempt::Contents;
-use crate::config::AgentConfig;
-use crate::executor::Executor;
-use crate::interpreters::Interpreters;
 use crate::runner::{SharedInputs, Worker};
 use batch::Batch;
 use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
@@ -20,6 +19,7 @@ use forge_adapters::python::{self, BATCH_SIZE_MAX, Payload, Spec, VALUE_BYTES_MA
 use forge_event::{Digest, LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Fault};
+use interpreters::Interpreters;
 use process::Process;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -43,10 +43,10 @@ pub struct Calls {
 
 impl Calls {
     /// Returns the executor of the agent with this configuration. It shares the sandbox and the GPUs of `commands`.
-    pub fn new(config: &AgentConfig, commands: &Commands) -> Calls {
+    pub fn new(config: &TaskConfig, commands: &Commands) -> Calls {
         let sandboxes = commands.sandboxes().clone();
         Calls {
-            warm: Warm::new(config.slots.max(1) as usize),
+            warm: Warm::new(config.cores as usize),
             interpreters: Interpreters::new(config, &sandboxes.sandbox),
             sandboxes,
             specs: Mutex::default(),

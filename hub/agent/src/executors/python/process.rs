@@ -6,8 +6,8 @@
 //!
 //! The function can write to the socket too, so nothing that arrives is trusted.
 
+use super::interpreters::Interpreter;
 use crate::executors::command::gpus::Assigned;
-use crate::interpreters::Interpreter;
 use crate::runner::{Halt, Observer, Worker};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};

@@ -1,7 +1,7 @@
 //! Collects the records of a task's calls, which may be larger than memory.
 
 use crate::attempt::Contents;
-use crate::disk;
+use crate::machine::disk;
 use forge_projections::adapter::Fault;
 use std::fs::{self, File};
 use std::io;

@@ -4,7 +4,7 @@ use super::job::{Job, script, with, with_namespaces};
 use super::runner::{SANDBOXES, failure, marker, sleepers};
 use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
-use forge_agent::runner::Program;
+use forge_agent::runner::ProcessSpec;
 use forge_test_support::skip;
 use serde_json::json;
 
@@ -162,7 +162,7 @@ print(pwd.getpwuid(os.getuid()).pw_dir == os.environ['HOME'])
 
 #[test]
 fn python_with_multiprocessing_runs() {
-    let Some(sandbox) = with_namespaces().next().filter(|_| Program::find("python3").is_some()) else {
+    let Some(sandbox) = with_namespaces().next().filter(|_| ProcessSpec::find("python3").is_some()) else {
         return skip("needs namespaces and python3");
     };
     let mut job = Job::new(sandbox, json!({"argv": ["python3", "sim.py"]}), &[("sim.py", PYTHON)]);

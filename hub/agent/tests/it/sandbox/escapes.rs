@@ -104,7 +104,7 @@ fn the_runner_is_out_of_reach() {
 
 #[test]
 fn a_task_can_queue_a_signal_for_itself_but_not_for_the_runner() {
-    if runner::Program::find("perl").is_none() {
+    if runner::ProcessSpec::find("perl").is_none() {
         return skip("needs perl");
     }
     // Signal 0 only checks the permission. The third field of `siginfo_t` is `SI_QUEUE`.
@@ -180,7 +180,7 @@ fn the_network_needs_both_the_job_and_the_owner() {
 
 #[test]
 fn the_machines_unix_sockets_are_out_of_reach_even_with_the_network() {
-    if runner::Program::find("perl").is_none() {
+    if runner::ProcessSpec::find("perl").is_none() {
         return skip("needs perl");
     }
     let folder = tempfile::tempdir().expect("create a directory");

@@ -84,7 +84,7 @@ impl Job {
         let plan = command::plan(&spec, Vec::new(), &blobs).expect("the job can be planned").body;
         let mut config = AgentConfig { slots: 4, ..AgentConfig::new(data.path()) };
         configure(&mut config);
-        let executor = Commands::new(&config, sandbox.clone());
+        let executor = Commands::new(&config.tasks(), sandbox.clone());
         Job { executor, spec, plan, blobs, resources: Resources::one_core(256 << 20), data }
     }
 

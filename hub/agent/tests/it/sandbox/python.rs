@@ -53,9 +53,9 @@ impl Agent {
             return None;
         };
         let data = tempfile::tempdir().expect("create a directory");
-        let pythons = forge_agent::interpreters::Python::probe_all(&[PYTHON.into()]).expect("the interpreter works");
+        let pythons = forge_agent::Python::probe_all(&[PYTHON.into()]).expect("the interpreter works");
         let config = AgentConfig { slots: 4, pythons, ..AgentConfig::new(data.path()) };
-        let calls = Calls::new(&config, &Commands::new(&config, sandbox.clone()));
+        let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));
         let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
         Some(Agent { calls, version, placement, _data: data })
     }

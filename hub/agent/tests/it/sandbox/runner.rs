@@ -2,7 +2,7 @@
 
 use super::RUNNER;
 use forge_agent::host::Stop;
-use forge_agent::runner::{Isolation, LOG, Limits, Program, STDOUT, Sandbox, Scratch, Task};
+use forge_agent::runner::{Action, Isolation, LOG, Limits, ProcessSpec, STDOUT, Sandbox, Scratch};
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
@@ -31,9 +31,9 @@ fn scratch() -> Scratch {
     Scratch::new(&std::env::temp_dir()).expect("create a scratch directory")
 }
 
-fn script(text: &str) -> Task {
-    let shell = Program::find("bash").expect("bash is installed");
-    Task::Program(Program { arguments: vec!["-c".into(), text.into()], ..shell })
+fn script(text: &str) -> Action {
+    let shell = ProcessSpec::find("bash").expect("bash is installed");
+    Action::Exec(ProcessSpec { arguments: vec!["-c".into(), text.into()], ..shell })
 }
 
 /// Runs a script and returns its output if it succeeds.
@@ -63,7 +63,7 @@ pub fn sleepers(marker: &str) -> Vec<Pid> {
 }
 
 /// A script that waits, after starting an orphan in a session of its own.
-fn with_orphan(marker: &str) -> Task {
+fn with_orphan(marker: &str) -> Action {
     script(&format!("(setsid sleep {marker} &); sleep {marker}"))
 }
 
@@ -184,8 +184,9 @@ fn a_kill_from_outside_is_not_blamed_on_the_task() {
 #[test]
 fn a_program_that_cannot_be_run_is_named() {
     for sandbox in &*SANDBOXES {
-        let program = Program { path: "/usr/bin/missing".into(), ..Program::find("bash").expect("bash is installed") };
-        let (code, detail) = failure(sandbox.run(Task::Program(program), &scratch(), UNLIMITED, &mut || Ok(())));
+        let program =
+            ProcessSpec { path: "/usr/bin/missing".into(), ..ProcessSpec::find("bash").expect("bash is installed") };
+        let (code, detail) = failure(sandbox.run(Action::Exec(program), &scratch(), UNLIMITED, &mut || Ok(())));
         assert!(code == "sandbox-unavailable" && detail.contains("/usr/bin/missing"), "{code}: {detail}");
     }
 }
@@ -199,9 +200,9 @@ fn a_wrapper_script_in_a_private_directory_runs() {
     assert!(Command::new("sh").args(["-c", write]).current_dir(&folder).status().expect("run sh").success());
     let is_root = rustix::process::geteuid().is_root();
     for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_namespaces() || !is_root) {
-        let shell = Program::find("sh").expect("sh is installed");
-        let program = Program { path: path.clone(), readable: vec![path.clone()], ..shell };
-        let ended = sandbox.run(Task::Program(program), &scratch(), UNLIMITED, &mut || Ok(()));
+        let shell = ProcessSpec::find("sh").expect("sh is installed");
+        let program = ProcessSpec { path: path.clone(), readable: vec![path.clone()], ..shell };
+        let ended = sandbox.run(Action::Exec(program), &scratch(), UNLIMITED, &mut || Ok(()));
         assert_eq!(ended, Ok(0), "{:?}", sandbox.isolation());
     }
 }

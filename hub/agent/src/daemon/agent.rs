@@ -1,0 +1,333 @@
+//! The agent's main loop: connect to a hub, serve the session, and reconnect until drained or stopped.
+
+use super::capabilities;
+use super::config::AgentConfig;
+use super::fleet::Fleet;
+use crate::blobs::Blobs;
+use crate::data_dir::Stored;
+use crate::data_dir::epoch_file;
+use crate::data_dir::running_file::RunningFile;
+use crate::session::End;
+use crate::session::{self, AgentState, Host, Order, ShardEvent};
+use crate::work::Work;
+use crate::work::activity::{OutageLog, ShardCounts, with_causes};
+use forge_event::{AgentId, LeaseId};
+use forge_network::Identity;
+use forge_protocol::limits::attempt_streams_max;
+use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::{AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress, Welcome};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A draining agent gives up if it cannot reach a hub for this long.
+const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
+/// An agent gives up if a copy of it is still connected after this long. The session of a dead process ends sooner.
+const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Why an agent terminated.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stopped {
+    #[error("drained")]
+    Drained,
+    #[error("told to stop at once; the hub reassigns any unfinished shards")]
+    Stopped,
+    #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
+    Undelivered,
+    #[error(
+        "the hub does not know this agent's key: it was offline for days, the cluster was restored from a backup that \
+         predates its enrolment, or its data directory predates a key rotation; enrol it again"
+    )]
+    Unknown,
+    #[error("the hub permanently removed this agent: {0}")]
+    Removed(String),
+    #[error("another process took over this agent's session, from the same data directory or from a copy of it")]
+    Superseded,
+    #[error(
+        "this data directory is an outdated copy of agent {0}, which is connected elsewhere; enrol this machine as an \
+         agent of its own, in an empty directory"
+    )]
+    Duplicate(AgentId),
+    #[error(
+        "{0}. If this machine was rolled back or cloned, start the agent again. If the hub was rolled back, its \
+         operator must run `forge hub recover --force-i-understand`"
+    )]
+    Chain(ChainFault),
+    #[error("the agent's task panicked")]
+    Panicked,
+}
+
+/// The agent's lifecycle state, as observed by its handle.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Phase {
+    Connecting,
+    Ready,
+    Ended(Stopped),
+}
+
+/// A running agent. Dropping the handle does not stop it.
+#[derive(Debug)]
+pub struct AgentHandle {
+    agent: AgentId,
+    orders: watch::Sender<Order>,
+    phase: watch::Receiver<Phase>,
+    task: JoinHandle<()>,
+    counts: Arc<Mutex<ShardCounts>>,
+}
+
+impl AgentHandle {
+    pub fn agent_id(&self) -> AgentId {
+        self.agent
+    }
+
+    pub(crate) fn shard_counts(&self) -> ShardCounts {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the agent is connected.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the agent terminates first.
+    pub async fn ready(&self) -> Result<(), Stopped> {
+        let mut phase = self.phase.clone();
+        match phase.wait_for(|p| *p != Phase::Connecting).await.as_deref() {
+            Ok(Phase::Ended(reason)) => Err(reason.clone()),
+            Ok(_) => Ok(()),
+            Err(_) => Err(Stopped::Panicked),
+        }
+    }
+
+    /// Stops accepting shards, finishes and delivers the current ones, and disconnects.
+    pub async fn drain(&self) -> Stopped {
+        self.orders.send_if_modified(|order| {
+            let modified = *order == Order::Run;
+            if modified {
+                *order = Order::Drain;
+            }
+            modified
+        });
+        self.ended().await
+    }
+
+    /// Stops the agent immediately. The hub reassigns its shards.
+    pub fn stop(&self) {
+        self.orders.send_replace(Order::Stop);
+    }
+
+    /// Waits until the agent terminates.
+    pub async fn ended(&self) -> Stopped {
+        let mut phase = self.phase.clone();
+        match phase.wait_for(|p| matches!(p, Phase::Ended(_))).await.as_deref() {
+            Ok(Phase::Ended(reason)) => reason.clone(),
+            _ => Stopped::Panicked,
+        }
+    }
+
+    /// Kills the agent without closing its connection, to simulate a crash in tests.
+    pub fn abort(&self) {
+        self.task.abort();
+    }
+}
+
+/// Runs an agent's shards on this machine and persists its state.
+struct LocalHost {
+    work: Work,
+    stored: Stored,
+    folder: PathBuf,
+    /// The address that the agent last dialled.
+    hub: String,
+    /// Whether the owner has named the hub to try first.
+    has_preferred_hub: bool,
+    phase: watch::Sender<Phase>,
+}
+
+impl LocalHost {
+    /// Saves `agent.toml`. Failures are logged and otherwise ignored.
+    fn save(&self) {
+        if let Err(error) = self.stored.save(&self.folder) {
+            tracing::warn!(agent = %self.stored.agent, %error, "failed to save the agent's state");
+        }
+    }
+}
+
+impl Host for LocalHost {
+    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        self.work.start(assign)
+    }
+
+    fn cancel(&mut self, lease: LeaseId) {
+        self.work.cancel(lease);
+    }
+
+    async fn next(&mut self) -> ShardEvent {
+        self.work.next().await
+    }
+
+    fn load_permille(&self) -> u16 {
+        self.work.load_permille()
+    }
+
+    fn progress_permille(&self, lease: LeaseId) -> u16 {
+        self.work.progress_permille(lease)
+    }
+
+    fn read_log(&self, request: LogRequest) -> LogPart {
+        self.work.read_log(request)
+    }
+
+    fn draining(&mut self) {
+        self.work.running_file.disable();
+    }
+
+    fn save_session(&mut self, welcome: &Welcome) {
+        epoch_file::save(&self.folder, welcome.epoch);
+        self.work.incarnation = welcome.incarnation;
+        if self.stored.incarnation != welcome.incarnation {
+            if self.stored.position > 0 || welcome.position > 0 {
+                tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
+            }
+            self.stored.incarnation = welcome.incarnation;
+            (self.stored.position, self.stored.chain) = (welcome.position, welcome.chain);
+            self.save();
+        }
+    }
+
+    fn connected(&mut self, hubs: &[HubAddress]) {
+        tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
+        self.work.running_file.forget_previous();
+        self.hubs_changed(hubs);
+        self.phase.send_replace(Phase::Ready);
+    }
+
+    fn hubs_changed(&mut self, hubs: &[HubAddress]) {
+        if !hubs.is_empty() && self.stored.hubs != hubs {
+            self.stored.hubs = hubs.to_vec();
+            self.save();
+        }
+    }
+
+    fn save_chain(&mut self, chain: (u64, [u8; 32])) {
+        if chain != (self.stored.position, self.stored.chain) {
+            (self.stored.position, self.stored.chain) = chain;
+            self.save();
+        }
+    }
+}
+
+pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: AgentConfig) -> AgentHandle {
+    config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
+    let (orders, order) = watch::channel(Order::Run);
+    let (phase_sender, phase) = watch::channel(Phase::Connecting);
+    let agent = stored.agent;
+    let slots = config.slots.max(1);
+    crate::executors::prepare(&config.data);
+    let blobs = Blobs::new(&config.data, config.cache_bytes(), tokio::runtime::Handle::current());
+    let (running_file, crashed) = RunningFile::open(&config.data);
+    if !crashed.is_empty() {
+        tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
+    }
+    let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
+    let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
+    let capabilities = capabilities::detect(&config);
+    let mut registry = config.registry.clone();
+    if let Some(sandbox) = config.task_sandbox().filter(|_| !capabilities.commands.projects.is_empty()) {
+        crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
+    }
+    let (capacity, blobs) = (capabilities.resources(slots), Arc::new(blobs));
+    let work =
+        Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
+    let memory_mib = config.memory_bytes >> 20;
+    tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
+    let counts = work.counts.clone();
+    let has_preferred_hub = config.hub.is_some();
+    let host =
+        LocalHost { work, stored, has_preferred_hub, folder: config.data, hub: String::new(), phase: phase_sender };
+    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
+    AgentHandle { agent, orders, phase, task, counts }
+}
+
+async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {
+    let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
+    agent.host.save_chain(agent.machine.chain());
+    let ShardCounts { completed, failed, .. } = *agent.host.work.counts.lock().unwrap_or_else(PoisonError::into_inner);
+    tracing::info!(agent = %agent.host.stored.agent, completed, failed, "stopped: {reason}");
+    drop(agent.host.work);
+    agent.host.phase.send_replace(Phase::Ended(reason));
+}
+
+async fn serve_sessions(
+    fleet: &Fleet,
+    agent: &mut AgentState<LocalHost>,
+    order: &mut watch::Receiver<Order>,
+) -> Stopped {
+    let mut pause = PAUSE_MIN;
+    let mut outages = OutageLog::default();
+    let mut next = if agent.host.has_preferred_hub { 0 } else { rand::random_range(0..agent.host.stored.hubs.len()) };
+    let mut duplicate_since = None;
+    let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
+    loop {
+        let wanted = *order.borrow_and_update();
+        if wanted == Order::Drain {
+            agent.host.draining();
+        }
+        match wanted {
+            Order::Stop => return Stopped::Stopped,
+            Order::Drain if agent.machine.is_idle() => return Stopped::Drained,
+            Order::Drain if unreached_since.elapsed() > DRAIN_DIAL_DEADLINE => return Stopped::Undelivered,
+            Order::Drain | Order::Run => {}
+        }
+        let hub = agent.host.stored.hubs[next % agent.host.stored.hubs.len()].clone();
+        agent.host.hub.clone_from(&hub.address);
+        let known = agent.host.stored.hubs.clone();
+        let dialled = tokio::select! {
+            biased;
+            Ok(()) = order.changed() => continue,
+            dialled = agent.while_offline(fleet.connect_to_known(&key, &hub, &known)) => dialled,
+        };
+        let end = match dialled {
+            Ok(connection) => {
+                connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
+                session::run(&connection, agent, order).await
+            }
+            Err(error) => End::Unreached(with_causes(&error)),
+        };
+        if end.was_up() {
+            unreached_since = Instant::now();
+            pause = PAUSE_MIN;
+            duplicate_since = None;
+        }
+        agent.host.phase.send_if_modified(|p| std::mem::replace(p, Phase::Connecting) == Phase::Ready);
+        match &end {
+            End::Left => return Stopped::Drained,
+            End::Stopped => return Stopped::Stopped,
+            End::Chain(fault) => return Stopped::Chain(*fault),
+            End::Removed(reason) => return Stopped::Removed(reason.clone()),
+            End::Closed { code: CloseCode::Unknown, .. } => return Stopped::Unknown,
+            End::Closed { code: CloseCode::Superseded, .. } => return Stopped::Superseded,
+            End::Closed { code: CloseCode::Duplicate, .. } => {
+                if duplicate_since.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_DEADLINE {
+                    return Stopped::Duplicate(agent.host.stored.agent);
+                }
+                pause = pause.min(PAUSE_MAX / 4);
+            }
+            // Reconnect to the same node.
+            End::Closed { code: CloseCode::Rejoin, .. } => {}
+            _ => next += 1,
+        }
+        outages.session_ended(agent.host.stored.agent, &hub.address, &end);
+        // Full jitter, so that the agents of a failed node do not all reconnect at once.
+        let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
+        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::select! {
+            biased;
+            Ok(()) = order.changed() => {}
+            () = agent.while_offline(sleep) => {}
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Agent configuration.
+
+use super::moved_hub::MovedHub;
+use crate::executors::python::interpreters::Python;
+use crate::executors::{Registry, TaskConfig};
+use crate::machine;
+use crate::runner::{self, Isolation, Sandbox};
+use forge_event::CommandConsent;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The settings for [`crate::Fleet::start`].
+#[derive(Clone, Debug)]
+pub struct AgentConfig {
+    /// The data directory, created by [`crate::Fleet::enrol`].
+    pub data: PathBuf,
+    /// The name under which operators see this machine.
+    pub host: String,
+    /// A hub to try before the ones that the agent knows.
+    pub hub: Option<MovedHub>,
+    /// Cores to offer; at least 1. Most shards take one.
+    pub slots: u32,
+    /// Memory to offer.
+    pub memory_bytes: u64,
+    /// Disk space for scratch files and cached inputs.
+    pub disk_bytes: u64,
+    /// The kinds of job to accept; empty means all.
+    pub kinds: Vec<String>,
+    /// Whose commands to run. With `unconfined`, they run even if this machine cannot confine them.
+    pub commands: CommandConsent,
+    /// Words to put before every command, such as `apptainer exec image.sif`.
+    pub launcher: Vec<String>,
+    /// Whether commands run at [`Isolation::Process`] whatever this machine supports,
+    /// which a container runtime as the launcher needs. They are then unconfined, so `commands` must allow that.
+    pub skips_command_sandbox: bool,
+    /// The interpreters for Python functions, which need the same consent as commands; empty means those on the `PATH`.
+    pub pythons: Vec<Python>,
+    /// Region that jobs can require; may be empty.
+    pub region: String,
+    pub gpu: Option<String>,
+    /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
+    pub software: Vec<String>,
+    pub registry: Registry,
+    /// Minimum time between checkpoints. If the agent is lost, another one resumes from the last checkpoint.
+    pub checkpoint_interval: Duration,
+}
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+impl AgentConfig {
+    /// The default configuration: built-in executors, and everything that this process may use.
+    pub fn new(data: impl Into<PathBuf>) -> Self {
+        let data = data.into();
+        AgentConfig {
+            host: machine::host_name(),
+            slots: machine::cores(),
+            memory_bytes: machine::memory_bytes(),
+            disk_bytes: machine::disk_bytes(&data),
+            data,
+            hub: None,
+            kinds: Vec::new(),
+            commands: CommandConsent::default(),
+            launcher: Vec::new(),
+            skips_command_sandbox: false,
+            pythons: Vec::new(),
+            region: String::new(),
+            gpu: None,
+            software: Vec::new(),
+            registry: Registry::standard(),
+            checkpoint_interval: CHECKPOINT_INTERVAL,
+        }
+    }
+
+    /// Returns the settings of the executors of commands and Python calls.
+    pub fn tasks(&self) -> TaskConfig {
+        TaskConfig {
+            data: self.data.clone(),
+            cores: self.slots.max(1),
+            scratch_bytes: self.disk_bytes - self.cache_bytes(),
+            cache_bytes: self.cache_bytes(),
+            gpu: self.gpu.clone(),
+            allows_network: self.commands.network,
+            launcher: self.launcher.clone(),
+            pythons: self.pythons.clone(),
+        }
+    }
+
+    /// Returns the sandbox in which the agent runs commands and Python calls, if it has one.
+    pub(crate) fn task_sandbox(&self) -> Option<Sandbox> {
+        let strongest = runner::sandbox(&std::env::temp_dir()).ok()?;
+        Some(strongest.at(if self.skips_command_sandbox { Isolation::Process } else { strongest.isolation() }))
+    }
+
+    /// Returns the part of the disk space that caches inputs. The rest is scratch space.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.disk_bytes / 4
+    }
+}

@@ -1,0 +1,265 @@
+//! An agent's whole life in one call: enrol if necessary, work, and stop on request, when idle or in time.
+
+use super::agent::{AgentHandle, Stopped};
+use super::config::AgentConfig;
+use super::enrol::EnrolError;
+use super::fleet::{Fleet, StartError};
+use crate::data_dir::{StoreError, Stored};
+use crate::machine::disk::private_folder;
+use crate::work::activity::{LOG_INTERVAL, ShardCounts};
+use forge_event::AgentId;
+use forge_protocol::{Token, TokenKind};
+use futures::stream::{Stream, StreamExt};
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+
+/// Locked for as long as an agent runs in the data directory.
+const LOCK_FILE: &str = "agent.lock";
+/// How often the agent checks whether it is idle.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for abandoning shards, and again for telling the hub.
+const STOP_DEADLINE: Duration = Duration::from_millis(500);
+/// Shards are abandoned this long before the time limit, or a quarter of it if that is less.
+const EXIT_MARGIN: Duration = Duration::from_secs(2);
+
+/// How [`Fleet::run`] enrols, and when it ends.
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// Used if the data directory has no agent, or the hub has forgotten it.
+    pub token: Option<Token>,
+    /// Exit after this long without a shard, counting from the first connection.
+    pub idle_timeout: Option<Duration>,
+    /// Be gone this long after the call.
+    pub time_limit: Option<Duration>,
+    /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and otherwise
+    /// as long as they need.
+    pub drain_timeout: Option<Duration>,
+}
+
+/// Why an agent did not start, or stopped without being asked to.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Enrol(#[from] EnrolError),
+    #[error(transparent)]
+    Stopped(Stopped),
+    #[error("another agent is running in {}; give each agent a data directory of its own", .0.display())]
+    InUse(PathBuf),
+    #[error("{} belongs to another cluster than the token; choose another data directory", .0.display())]
+    OtherCluster(PathBuf),
+    #[error("the time limit passed before the agent could connect to a hub")]
+    NeverConnected,
+}
+
+/// When a time limit makes the agent drain, and abandon what is left.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Schedule {
+    drain_at: Option<Instant>,
+    stop_at: Option<Instant>,
+}
+
+impl Schedule {
+    fn of(options: &RunOptions, start: Instant) -> Schedule {
+        let Some(limit) = options.time_limit else { return Schedule::default() };
+        let stop = limit - EXIT_MARGIN.min(limit / 4);
+        let drain = stop.saturating_sub(options.drain_timeout.unwrap_or(limit / 10));
+        Schedule { drain_at: start.checked_add(drain), stop_at: start.checked_add(stop) }
+    }
+}
+
+impl Fleet {
+    /// Runs the agent in `config.data`, enrolling it first if necessary. It waits for as long as no hub is reachable.
+    ///
+    /// The first of `stop_requests` drains the agent, and the second abandons its shards. `on_ready` is called at the
+    /// first connection, and again if the agent has had to enrol anew. Returns after an orderly stop, with the
+    /// connections of all agents of this `Fleet` closed.
+    ///
+    /// # Errors
+    /// [`RunError`].
+    pub async fn run(
+        &self,
+        config: AgentConfig,
+        mut options: RunOptions,
+        mut stop_requests: impl Stream<Item = ()> + Unpin,
+        mut on_ready: impl FnMut(AgentId),
+    ) -> Result<(), RunError> {
+        let (schedule, data) = (Schedule::of(&options, Instant::now()), &config.data);
+        let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
+        let _lock = lock(data)?;
+        if let (Some(hub), Some(token)) = (&config.hub, &mut options.token) {
+            hub.add_to(&mut token.hubs);
+        }
+        loop {
+            if let Some(token) = options.token.as_ref().filter(|_| needs_enrolment) {
+                tokio::select! { biased;
+                    Some(()) = stop_requests.next() => {
+                        tracing::info!("stopped before enrolling");
+                        return Ok(());
+                    }
+                    () = until(schedule.drain_at) => return Err(RunError::NeverConnected),
+                    enrolled = self.enrol_when_reachable(token, data) => enrolled?,
+                }
+            }
+            let agent = self.start(config.clone()).await?;
+            let mut has_connected = false;
+            let ready = || {
+                has_connected = true;
+                on_ready(agent.agent_id());
+            };
+            match supervise(&agent, &options, schedule, &mut stop_requests, ready).await {
+                // An agent that is unknown right after its enrolment would enrol in a loop.
+                Err(RunError::Stopped(Stopped::Unknown))
+                    if options.token.is_some() && (has_connected || !needs_enrolment) =>
+                {
+                    tracing::info!(agent = %agent.agent_id(), "the hub does not know this agent; enrolling again");
+                    needs_enrolment = true;
+                }
+                outcome => {
+                    let _ = tokio::time::timeout(STOP_DEADLINE, self.close()).await;
+                    return outcome;
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether a data directory has no agent yet, and checks that the token suits it.
+fn needs_enrolment(data: &Path, token: Option<&Token>) -> Result<bool, RunError> {
+    match (Stored::load(data), token) {
+        (_, Some(token)) if token.kind != TokenKind::Agent => Err(EnrolError::NodeToken.into()),
+        (Ok(stored), Some(token)) if stored.cluster != token.cluster => Err(RunError::OtherCluster(data.into())),
+        (Ok(_), _) => Ok(false),
+        (Err(StoreError::NotEnrolled { .. }), Some(_)) => Ok(true),
+        (Err(error), _) => Err(StartError::from(error).into()),
+    }
+}
+
+/// Keeps other processes out of a data directory, where they would share one key and delete each other's files.
+fn lock(data: &Path) -> Result<File, RunError> {
+    let path = data.join(LOCK_FILE);
+    let file = private_folder(data).and_then(|()| File::options().create(true).append(true).open(&path));
+    let file = file.map_err(|source| StartError::from(StoreError::Io { path, source }))?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Err(RunError::InUse(data.into())),
+        // Some cluster file systems have no locks.
+        Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot lock the data directory"),
+    }
+    Ok(file)
+}
+
+/// Waits until it is time for an agent to go, and then drains it.
+async fn supervise(
+    agent: &AgentHandle,
+    options: &RunOptions,
+    schedule: Schedule,
+    stop_requests: &mut (impl Stream<Item = ()> + Unpin),
+    mut on_ready: impl FnMut(),
+) -> Result<(), RunError> {
+    let mut summary = Summary { at: Instant::now() + LOG_INTERVAL, counts: ShardCounts::default() };
+    let mut idle_check = tokio::time::interval(IDLE_CHECK_INTERVAL);
+    idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // `None` until the agent has connected.
+    let (mut idle_since, mut seen) = (None::<Instant>, ShardCounts::default());
+    let why = loop {
+        tokio::select! { biased;
+            Some(()) = stop_requests.next() => break "asked to stop",
+            stopped = agent.ended() => return Err(RunError::Stopped(stopped)),
+            Ok(()) = agent.ready(), if idle_since.is_none() => {
+                idle_since = Some(Instant::now());
+                on_ready();
+            }
+            () = until(schedule.drain_at) => match idle_since {
+                Some(_) => break "the time limit is near",
+                None => {
+                    abandon(agent).await;
+                    return Err(RunError::NeverConnected);
+                }
+            },
+            () = tokio::time::sleep_until(summary.at) => summary.log(agent),
+            now = idle_check.tick(), if options.idle_timeout.is_some() => {
+                let counts = agent.shard_counts();
+                if std::mem::replace(&mut seen, counts) != counts || counts.running > 0 {
+                    idle_since = idle_since.map(|_| now);
+                } else if idle_since.zip(options.idle_timeout).is_some_and(|(since, max)| now - since >= max) {
+                    break "no work has arrived within the idle timeout";
+                }
+            }
+        }
+    };
+
+    match agent.shard_counts().running {
+        0 => tracing::info!("draining: {why}"),
+        running => tracing::info!(running, "draining: {why}; SIGTERM or Ctrl-C now abandons the running shards"),
+    }
+    let timeout_at = options.drain_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let stop_at = timeout_at.into_iter().chain(schedule.stop_at).min();
+    let stopped = loop {
+        tokio::select! { biased;
+            stopped = agent.drain() => break stopped,
+            Some(()) = stop_requests.next() => break abandon(agent).await,
+            () = until(stop_at) => break abandon(agent).await,
+            () = tokio::time::sleep_until(summary.at) => summary.log(agent),
+        }
+    };
+    match stopped {
+        Stopped::Drained | Stopped::Stopped | Stopped::Undelivered => Ok(()),
+        other => Err(RunError::Stopped(other)),
+    }
+}
+
+/// When shards are next summarised, and the counts at the last summary.
+struct Summary {
+    at: Instant,
+    counts: ShardCounts,
+}
+
+impl Summary {
+    fn log(&mut self, agent: &AgentHandle) {
+        let counts = agent.shard_counts();
+        counts.log_since(&self.counts);
+        *self = Summary { at: Instant::now() + LOG_INTERVAL, counts };
+    }
+}
+
+/// Stops an agent at once, even in the middle of a handshake.
+async fn abandon(agent: &AgentHandle) -> Stopped {
+    agent.stop();
+    tokio::time::timeout(STOP_DEADLINE, agent.ended()).await.unwrap_or_else(|_| {
+        agent.abort();
+        tracing::info!(agent = %agent.agent_id(), "stopped without telling the hub");
+        Stopped::Stopped
+    })
+}
+
+/// Waits until `time`, or forever.
+async fn until(time: Option<Instant>) {
+    match time {
+        Some(time) => tokio::time::sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_drains_and_stops_before_its_time_limit() {
+        let seconds = |limit, drain_timeout: Option<u64>| {
+            let (time_limit, drain_timeout) =
+                (Some(Duration::from_secs(limit)), drain_timeout.map(Duration::from_secs));
+            let start = Instant::now();
+            let schedule = Schedule::of(&RunOptions { time_limit, drain_timeout, ..RunOptions::default() }, start);
+            [schedule.drain_at, schedule.stop_at].map(|at| at.map(|at| (at - start).as_secs_f64()))
+        };
+        assert_eq!(seconds(3600, None), [Some(3238.0), Some(3598.0)]);
+        assert_eq!(seconds(3600, Some(60)), [Some(3538.0), Some(3598.0)]);
+        assert_eq!(seconds(5, None), [Some(3.25), Some(3.75)]);
+        assert_eq!(seconds(u64::MAX, None), [None, None]);
+    }
+}

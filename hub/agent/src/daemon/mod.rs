@@ -1,0 +1,11 @@
+//! An agent from enrolment to shutdown: its configuration, its requests to the hub, and the loop that runs its sessions.
+
+pub mod agent;
+pub mod capabilities;
+pub mod config;
+pub mod enrol;
+pub mod fleet;
+pub mod lifecycle;
+pub mod moved_hub;
+pub mod replace_key;
+pub mod status;

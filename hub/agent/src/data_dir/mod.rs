@@ -1,0 +1,146 @@
+//! The agent's data directory, which contains `agent.key`, `agent.toml`, the last epoch and the running shards.
+
+pub(crate) mod epoch_file;
+pub(crate) mod running_file;
+
+use forge_event::digest::{hex, unhex};
+use forge_event::{AgentId, Digest, EventIndex, ProviderId};
+use forge_protocol::HubAddress;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The file that holds the agent's key pair.
+pub(crate) const KEY_FILE: &str = "agent.key";
+const FILE: &str = "agent.toml";
+
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error(
+        "{path} does not contain an enrolled agent; pass a token to `forge agent run`, or run `forge agent enrol TOKEN --data {path}` first"
+    )]
+    NotEnrolled { path: PathBuf },
+    #[error("cannot read or write {path}")]
+    Io { path: PathBuf, source: io::Error },
+    #[error("{path} is invalid: {reason}")]
+    Damaged { path: PathBuf, reason: String },
+}
+
+/// Contents of `agent.toml`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stored {
+    pub agent: AgentId,
+    pub provider: ProviderId,
+    /// The cluster ID.
+    pub cluster: Digest,
+    /// Known hubs.
+    pub hubs: Vec<HubAddress>,
+    /// The incarnation of the cluster that the chain belongs to.
+    pub incarnation: EventIndex,
+    /// The length of the chain of acknowledged results; `chain` is its hash.
+    pub position: u64,
+    pub chain: [u8; 32],
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AgentFile {
+    agent: String,
+    provider: String,
+    cluster: String,
+    incarnation: u64,
+    position: u64,
+    chain: String,
+    hub: Vec<HubEntry>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HubEntry {
+    address: String,
+    public_key: String,
+}
+
+impl Stored {
+    /// Reads `agent.toml`.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn load(folder: &Path) -> Result<Stored, StoreError> {
+        let path = folder.join(FILE);
+        let text = match std::fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                return Err(StoreError::NotEnrolled { path: folder.into() });
+            }
+            Err(source) => return Err(StoreError::Io { path, source }),
+        };
+        let damaged = |reason: String| StoreError::Damaged { path: path.clone(), reason };
+        let file: AgentFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
+        let key = |text: &str| unhex::<32>(text).ok_or_else(|| damaged(format!("{text:?} is not 64 hex digits")));
+        let hubs =
+            file.hub.iter().map(|h| Ok(HubAddress { address: h.address.clone(), public_key: key(&h.public_key)? }));
+        Ok(Stored {
+            agent: file.agent.parse().map_err(|e| damaged(format!("{e}")))?,
+            provider: file.provider.parse().map_err(|e| damaged(format!("{e}")))?,
+            cluster: Digest(key(&file.cluster)?),
+            hubs: hubs.collect::<Result<_, _>>()?,
+            incarnation: EventIndex(file.incarnation),
+            position: file.position,
+            chain: key(&file.chain)?,
+        })
+    }
+
+    /// Writes `agent.toml` atomically.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`].
+    pub fn save(&self, folder: &Path) -> Result<(), StoreError> {
+        let hub = |h: &HubAddress| HubEntry { address: h.address.clone(), public_key: hex(&h.public_key) };
+        let file = AgentFile {
+            agent: self.agent.to_string(),
+            provider: self.provider.to_string(),
+            cluster: self.cluster.hex(),
+            incarnation: self.incarnation.0,
+            position: self.position,
+            chain: hex(&self.chain),
+            hub: self.hubs.iter().map(hub).collect(),
+        };
+        let path = folder.join(FILE);
+        let text =
+            toml::to_string(&file).map_err(|e| StoreError::Damaged { path: path.clone(), reason: e.to_string() })?;
+        let temporary = folder.join(format!("{FILE}.tmp"));
+        let write = || {
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            file.write_all(text.as_bytes())?;
+            // Without this, the file could be empty after a power failure.
+            file.sync_all()?;
+            std::fs::rename(&temporary, &path)
+        };
+        write().map_err(|source| StoreError::Io { path: path.clone(), source })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_files_can_be_loaded() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        assert!(matches!(Stored::load(folder.path()), Err(StoreError::NotEnrolled { .. })));
+        let stored = Stored {
+            agent: AgentId(37),
+            provider: ProviderId(12),
+            cluster: Digest([3; 32]),
+            hubs: vec![HubAddress { address: "127.0.0.1:7401".into(), public_key: [9; 32] }],
+            incarnation: EventIndex(1_000_043),
+            position: 300,
+            chain: [7; 32],
+        };
+        stored.save(folder.path()).expect("save");
+        assert_eq!(Stored::load(folder.path()).expect("load"), stored);
+    }
+}

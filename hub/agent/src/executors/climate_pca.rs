@@ -1,0 +1,78 @@
+//! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF-4 files for it in the sandbox.
+
+use crate::machine::disk;
+use crate::runner::netcdf4::{Answer, INPUT, SLAB, SOURCE, unreadable};
+use crate::runner::{self, Action, LOG, Limits, STDOUT, Scratch};
+use forge_adapters::climate_pca::FILE_FAULTS;
+use forge_adapters::climate_pca::source::Source;
+use forge_adapters::climate_pca::spec::Selection;
+use forge_adapters::climate_pca::stage::Input;
+use forge_adapters::encoding::decode;
+use forge_event::{Digest, ShardReportedFailed};
+use forge_kernels::blas::SimdGemm;
+use forge_kernels::host::{Host, Stop};
+use std::time::Duration;
+
+/// The reader gets this long for a slab, plus a second per [`READ_RATE_MIN`] bytes of the file.
+const SLAB_TIME: Duration = Duration::from_secs(120);
+const READ_RATE_MIN: u64 = 1 << 20;
+const MESSAGE_BYTES_MAX: u64 = 64 << 10;
+
+/// Runs a shard.
+///
+/// # Errors
+/// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
+pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let mut open: Option<(Digest, Scratch)> = None;
+    let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
+        open.take_if(|(blob, _)| *blob != input.blob);
+        let (_, scratch) = match &mut open {
+            Some(open) => open,
+            closed => {
+                let scratch = Scratch::for_shard(host)?;
+                scratch.add_blob(INPUT, &input.blob, host)?;
+                closed.insert((input.blob, scratch))
+            }
+        };
+        read_slab(scratch, Action::Netcdf4 { variable: selection.var.clone(), first }, input.bytes, host)
+    };
+    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
+}
+
+/// Each slab is a task of its own, so that scratch space and time are bounded without knowing the variable's size.
+fn read_slab(
+    scratch: &Scratch,
+    action: Action,
+    file_bytes: u64,
+    host: &mut dyn Host,
+) -> Result<(Source, Vec<u8>), Stop> {
+    let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
+    runner::sandbox(scratch.base())?.run(action, scratch, limits, &mut || host.progress(0, 1))?;
+    check_answer(scratch)?;
+    let (source, slab) = (decode::<Source>(&scratch.read(SOURCE)?), scratch.read(SLAB)?);
+    [SOURCE, SLAB].into_iter().for_each(|name| scratch.remove(name));
+    let is_valid = |source: &Source| {
+        source.grid.is_consistent()
+            && source.member.is_consistent()
+            && source.sample_values().is_multiple_of(source.runs)
+            && source.version_stride.is_none_or(|stride| source.grid.points().is_multiple_of(stride))
+            && !slab.is_empty()
+            && (slab.len() as u64).is_multiple_of(source.sample_bytes())
+    };
+    Ok((source.filter(is_valid).ok_or_else(|| unreadable("its metadata contradicts its data"))?, slab))
+}
+
+/// Reads the [`Answer`] of a reader that has exited.
+fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
+    if disk::is_full(scratch.base()) {
+        return Err(disk::full_fault("the NetCDF-4 reader could not write its output").into());
+    }
+    match serde_json::from_str::<Answer>(&scratch.head(STDOUT, MESSAGE_BYTES_MAX)) {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err((code, detail))) => {
+            let mut known = FILE_FAULTS.into_iter().chain([ShardReportedFailed::DISK_FULL]);
+            Err(Stop::failed(known.find(|known| *known == code).unwrap_or("scratch-unwritable"), detail))
+        }
+        Err(_) => Err(unreadable(format!("the reader panicked: {}", scratch.head(LOG, MESSAGE_BYTES_MAX))).into()),
+    }
+}

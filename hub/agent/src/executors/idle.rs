@@ -1,0 +1,91 @@
+//! Keeps a few things for a short while, in case the next task can use them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A bounded pool of idle values.
+#[derive(Debug)]
+pub struct Idle<T> {
+    count_max: usize,
+    may_stay: fn(&mut T, Duration) -> bool,
+    state: Mutex<State<T>>,
+    /// Held while evicted values are dropped. That can take long, so `state` is not.
+    eviction: Mutex<()>,
+}
+
+#[derive(Debug)]
+struct State<T> {
+    /// Newest first.
+    entries: Vec<(Instant, T)>,
+    /// Whether a thread is running [`Idle::sweep`].
+    has_sweeper: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<T: Send + 'static> Idle<T> {
+    /// Returns a pool that calls `may_stay` every second with each value and the time for which it has been idle.
+    pub fn new(count_max: usize, may_stay: fn(&mut T, Duration) -> bool) -> Arc<Self> {
+        let state = Mutex::new(State { entries: Vec::new(), has_sweeper: false });
+        Arc::new(Idle { count_max, may_stay, state, eviction: Mutex::default() })
+    }
+
+    /// Removes and returns the newest value that matches.
+    pub fn take(&self, matches: impl Fn(&T) -> bool) -> Option<T> {
+        lock(&self.state).entries.extract_if(.., |(_, value)| matches(value)).next().map(|(_, value)| value)
+    }
+
+    /// Keeps a value, and drops the oldest one if there are too many.
+    pub fn put(self: &Arc<Self>, value: T) {
+        let mut state = lock(&self.state);
+        state.entries.insert(0, (Instant::now(), value));
+        if !state.has_sweeper {
+            let (pool, thread) = (Arc::downgrade(self), std::thread::Builder::new().name("forge-idle".into()));
+            state.has_sweeper = thread.spawn(move || Self::sweep(&pool)).is_ok();
+        }
+        if state.entries.len() > self.count_max {
+            drop(state);
+            let mut places = 0..self.count_max;
+            self.retain(|_, _| places.next().is_some());
+        }
+    }
+
+    /// Visits the values, newest first, and evicts those that `keep` rejects. When this returns, whatever any earlier
+    /// eviction has removed has been dropped too, so its resources are free.
+    pub fn retain(&self, mut keep: impl FnMut(&mut T, Duration) -> bool) {
+        let _eviction = lock(&self.eviction);
+        let is_evicted = |(since, value): &mut (Instant, T)| !keep(value, since.elapsed());
+        let evicted = Vec::from_iter(lock(&self.state).entries.extract_if(.., is_evicted));
+        drop(evicted);
+    }
+
+    /// Evicts the values that may not stay, until none is left.
+    fn sweep(pool: &Weak<Self>) {
+        loop {
+            std::thread::sleep(SWEEP_INTERVAL);
+            let Some(pool) = pool.upgrade() else { return };
+            pool.retain(|value, idle| idle < SWEEP_INTERVAL || (pool.may_stay)(value, idle));
+            let mut state = lock(&pool.state);
+            if state.entries.is_empty() {
+                state.has_sweeper = false;
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_value_makes_room() {
+        let idle = Idle::new(2, |_, _| true);
+        [("a", 1), ("b", 2), ("a", 3)].into_iter().for_each(|entry| idle.put(entry));
+        assert_eq!(["a", "a", "b"].map(|key| Some(idle.take(|entry| entry.0 == key)?.1)), [Some(3), None, Some(2)]);
+    }
+}

@@ -1,0 +1,171 @@
+//! Tests with shell scripts in place of Python and uv. hub/python/tests/test_packages.py uses the real ones.
+
+use super::*;
+use crate::runner::{Isolation, readable};
+use forge_kernels::host::Bare;
+use forge_projections::adapter::{Blobs, NoBlobs};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+/// Creates the prefix, or records an installation. Some package names make it fail, hang once, or write 600 kB.
+const UV: &str = r#"for last; do [ "$previous" = --python ] && prefix=$last; previous=$last; done
+case "$*" in *" venv --no-project "*) exec mkdir -p "$last/bin" ;; esac
+echo "$last" >> "$0.log"
+case $last in
+missing) echo "missing was not found" >&2; exit 1 ;;
+hanging) if mkdir "$0.hung"; then exec sleep 600; fi ;;
+large*) head -c 600000 /dev/zero > "$prefix/data" ;;
+esac"#;
+
+fn script(path: &Path, text: &str) {
+    // A file that this process opens for writing can be inherited by another test's child, and is then not executable.
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" > "$0" && chmod +x "$0""#]).arg(path).arg(text);
+    assert!(shell.status().expect("run sh").success());
+}
+
+fn python(folder: &Path, name: &str, implementation: &str, minor: u32) -> PathBuf {
+    let path = folder.join(name);
+    let probe = serde_json::json!({"implementation": implementation, "version": [3, minor], "executable": path,
+        "base_prefix": "/usr", "path": ["/opt/site-packages", "/opt/project"]});
+    script(&path, &format!("echo noise; echo '{probe}'"));
+    path
+}
+
+struct Agent {
+    interpreters: Interpreters,
+    folder: TempDir,
+}
+
+impl Agent {
+    /// Has 1 MiB for environments.
+    fn new() -> Agent {
+        let folder = tempfile::tempdir().expect("create a directory");
+        let (uv, data) = (folder.path().join("uv"), folder.path().join("data"));
+        script(&uv, UV);
+        let pythons = Python::probe_all(&[python(folder.path(), "python", "cpython", 11)]).expect("an interpreter");
+        let config = TaskConfig { data, cores: 1, cache_bytes: 1 << 20, ..TaskConfig::default() };
+        let builder = Mutex::new(Builder::new(&config, Isolation::Full, Some(uv)));
+        Agent { interpreters: Interpreters { pythons, cache: Mutex::default(), builder }, folder }
+    }
+
+    fn get(&self, package: &str) -> Result<Arc<Interpreter>, Stop> {
+        self.interpreters.get("3.11", Some(&[package.to_owned()]), &mut Bare)
+    }
+
+    /// Returns the packages that uv was asked to install.
+    fn installs(&self) -> String {
+        fs::read_to_string(self.folder.path().join("uv.log")).unwrap_or_default().trim().replace('\n', " ")
+    }
+}
+
+fn prefix(interpreter: &Interpreter) -> PathBuf {
+    interpreter.directory.as_ref().expect("an environment").prefix().to_owned()
+}
+
+#[test]
+fn search_prefers_python3_and_skips_what_does_not_run() {
+    let folder = tempfile::tempdir().expect("create a directory");
+    let active = python(folder.path(), "python3", "cpython", 12);
+    python(folder.path(), "python3.12", "cpython", 12);
+    let other = python(folder.path(), "python3.10", "cpython", 10);
+    script(&folder.path().join("python3.13"), "echo 'pyenv: python3.13: command not found'; exit 127");
+    let found = discovery::search(&folder.path().to_string_lossy());
+    let versions = Vec::from_iter(found.iter().map(|p| (p.version.as_str(), PathBuf::from(&p.executable))));
+    assert_eq!(versions, [("3.12", active), ("3.10", other)]);
+    let is_readable = |path: &str| found[0].readable.contains(&PathBuf::from(path));
+    assert!(is_readable("/opt/site-packages") && !is_readable("/opt/project"), "{:?}", found[0].readable);
+}
+
+#[test]
+fn unsuitable_interpreters_are_rejected() {
+    let folder = tempfile::tempdir().expect("create a directory");
+    let make = |name, implementation, minor| python(folder.path(), name, implementation, minor);
+    for (programs, expected) in [
+        (vec![make("old", "cpython", 9)], "is cpython 3.9; expected CPython 3.10 or later"),
+        (vec![make("pypy", "pypy", 11)], "is pypy 3.11"),
+        (vec![make("a", "cpython", 11), make("b", "cpython", 11)], "pass one interpreter per version"),
+        (vec!["true".into()], "`true` is not a Python interpreter"),
+        (vec![folder.path().join("absent")], "could not be run"),
+    ] {
+        let error = Python::probe_all(&programs).expect_err("an unsuitable interpreter").to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn concurrent_tasks_share_one_build() {
+    let agent = Agent::new();
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| agent.get("numpy").expect("an environment"));
+        }
+    });
+    assert_eq!(agent.installs(), "numpy");
+}
+
+#[test]
+fn failed_build_quotes_uv_and_is_not_repeated_at_once() {
+    let agent = Agent::new();
+    for _ in 0..2 {
+        let failure = agent.get("missing").expect_err("uv fails");
+        let is_quoted = |detail: &str| detail.ends_with("missing was not found");
+        assert!(
+            matches!(&failure, Stop::Failed { code: ENVIRONMENT_FAILED, detail } if is_quoted(detail)),
+            "{failure:?}"
+        );
+    }
+    assert_eq!(agent.installs(), "missing");
+}
+
+#[test]
+fn options_paths_and_urls_never_reach_uv() {
+    let agent = Agent::new();
+    for package in ["--no-binary=:all:", "-e.", ".", "/tmp/project", "a @ https://example.org/a.whl", "a-1.tar.gz"] {
+        assert!(agent.get(package).is_err(), "{package}");
+    }
+    assert_eq!(agent.installs(), "");
+}
+
+#[test]
+fn cancelled_build_is_started_again_by_the_next_task() {
+    struct CancelsOnceExists(PathBuf);
+    impl Host for CancelsOnceExists {
+        fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
+            if self.0.exists() { Err(Stop::Cancelled) } else { Ok(()) }
+        }
+
+        fn blobs(&self) -> &dyn Blobs {
+            &NoBlobs
+        }
+    }
+    let agent = Agent::new();
+    let mut host = CancelsOnceExists(agent.folder.path().join("uv.hung"));
+    let cancelled = agent.interpreters.get("3.11", Some(&["hanging".to_owned()]), &mut host);
+    assert_eq!(cancelled.err(), Some(Stop::Cancelled));
+    agent.get("hanging").expect("an environment");
+    assert_eq!(agent.installs(), "hanging hanging");
+}
+
+#[test]
+fn only_unused_environments_are_evicted() {
+    let agent = Agent::new();
+    let held = agent.get("large1").expect("an environment");
+    let unused = prefix(&agent.get("large2").expect("an environment"));
+    assert!(unused.exists());
+    let newest = agent.get("large3").expect("an environment");
+    assert_eq!([prefix(&held), unused, prefix(&newest)].map(|path| path.exists()), [true, false, true]);
+}
+
+#[test]
+fn environment_is_the_only_readable_part_of_the_data_directory() {
+    let agent = Agent::new();
+    let data = agent.folder.path().canonicalize().expect("the directory exists").join("data");
+    readable::hide(&data);
+    let (own, other) = (agent.get("a").expect("an environment"), agent.get("b").expect("an environment"));
+    let wanted = own.readable.iter().cloned().chain([data.clone(), prefix(&other).join("..")]);
+    let granted = readable::resolve(wanted).into_iter().map(PathBuf::from).filter(|path| path.starts_with(&data));
+    assert_eq!(Vec::from_iter(granted), [prefix(&own)]);
+}

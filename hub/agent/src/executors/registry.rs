@@ -1,0 +1,155 @@
+//! The interface between the agent and the code that runs each kind of shard.
+
+use super::{BUILT_IN, Kernel};
+use forge_event::Resources;
+use forge_kernels::host::{Host, Stop};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+/// Runs shards of one kind and version.
+///
+/// Invariant: the result depends only on the payload and is identical on every machine.
+///
+/// # Examples
+///
+/// ```
+/// use forge_agent::host::{Host, Stop};
+/// use forge_agent::{Executor, Registry};
+///
+/// struct Echo;
+///
+/// impl Executor for Echo {
+///     fn kind(&self) -> &str {
+///         "echo"
+///     }
+///
+///     fn version(&self) -> u16 {
+///         1
+///     }
+///
+///     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+///         host.progress(1, 1)?;
+///         Ok(payload.to_vec())
+///     }
+/// }
+///
+/// let registry = Registry::standard().with(Echo);
+/// assert!(registry.find("echo", 1).is_some());
+/// ```
+pub trait Executor: Send + Sync + 'static {
+    /// The job kind that this executor handles.
+    fn kind(&self) -> &str;
+
+    /// The adapter version whose payloads this executor understands.
+    fn version(&self) -> u16;
+
+    /// Whether this payload takes only microseconds, in which case it runs inline on the session's task.
+    fn is_instant(&self, _payload: &[u8]) -> bool {
+        false
+    }
+
+    /// Is called before a shard of another executor starts. An executor that keeps anything between its shards has to fit
+    /// that into `room`. May block.
+    fn make_room(&self, _room: Resources) {}
+
+    /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
+    ///
+    /// # Errors
+    /// [`Stop`], after which the hub reassigns the shard.
+    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop>;
+}
+
+/// The executors available to an agent.
+#[derive(Clone, Default)]
+pub struct Registry(Vec<Arc<dyn Executor>>);
+
+impl Registry {
+    /// Returns a registry of all built-in executors.
+    pub fn standard() -> Self {
+        BUILT_IN.into_iter().fold(Registry::default(), |registry, (kind, run)| registry.with(BuiltIn(kind, run)))
+    }
+
+    /// Adds an executor. It takes precedence over earlier ones with the same kind and version.
+    pub fn with(mut self, executor: impl Executor) -> Self {
+        self.0.insert(0, Arc::new(executor));
+        self
+    }
+
+    /// Adds an executor over which all others take precedence.
+    pub(super) fn add_fallback(&mut self, executor: impl Executor) {
+        self.0.push(Arc::new(executor));
+    }
+
+    /// Returns the kinds that have an executor, sorted and deduplicated.
+    pub(crate) fn kinds(&self) -> Vec<String> {
+        BTreeSet::from_iter(self.0.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
+    }
+
+    /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.
+    pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, room: Resources) {
+        self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(room));
+    }
+
+    pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {
+        self.0.iter().find(|e| e.version() == version && e.kind() == kind)
+    }
+}
+
+impl fmt::Debug for Registry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.iter().map(|e| (e.kind(), e.version()))).finish()
+    }
+}
+
+/// An entry of [`BUILT_IN`]: a job kind and the function that runs its shards.
+pub(crate) struct BuiltIn(pub &'static str, pub Kernel);
+
+impl Executor for BuiltIn {
+    fn kind(&self) -> &str {
+        self.0
+    }
+
+    fn version(&self) -> u16 {
+        use forge_projections::adapter::Adapters;
+        forge_adapters::Registry.newest(self.0).expect("a built-in kernel has an adapter").version()
+    }
+
+    fn is_instant(&self, payload: &[u8]) -> bool {
+        let null = |p: forge_adapters::null::Payload| p.sleep_us == 0 && p.result_bytes <= 4096;
+        self.0 == "null" && forge_adapters::null::Payload::decode(payload).is_some_and(null)
+    }
+
+    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        (self.1)(payload, host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Echo;
+
+    impl Executor for Echo {
+        fn kind(&self) -> &str {
+            "null"
+        }
+
+        fn version(&self) -> u16 {
+            1
+        }
+
+        fn run(&self, payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+            Ok(payload.to_vec())
+        }
+    }
+
+    #[test]
+    fn added_executors_take_precedence() {
+        let registry = Registry::standard().with(Echo);
+        let executor = registry.find("null", 1).expect("the executor is registered");
+        assert_eq!(executor.run(b"abc", &mut forge_kernels::host::Bare), Ok(b"abc".to_vec()));
+        assert!(registry.find("null", 2).is_none());
+    }
+}

@@ -1,0 +1,101 @@
+//! Disk helpers. A full disk is the agent's problem rather than the shard's, and is reported with its own code.
+
+use forge_event::ShardReportedFailed;
+use forge_projections::adapter::Fault;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::Path;
+
+/// The parent of all scratch directories, relative to the agent's data directory.
+pub(crate) const SCRATCH_FOLDER: &str = "scratch";
+const COPY_BYTES: u64 = 1 << 20;
+/// A disk with less free space than this counts as full, because a failed write can leave a little unused.
+const FULL_BYTES: u64 = 64 << 10;
+
+/// Converts an I/O error into a shard failure: `agent-disk-full` if the disk is full, and `code` otherwise.
+pub(crate) fn fault(code: &'static str, what: &str, error: &io::Error) -> Fault {
+    if is_disk_full(error) {
+        full_fault(&format!("{what}: {error}"))
+    } else {
+        Fault::new(code, format!("{what}: {error}"))
+    }
+}
+
+/// The shard failure for a full disk. The hub retries the shard later or on another agent.
+pub(crate) fn full_fault(detail: &str) -> Fault {
+    Fault::new(ShardReportedFailed::DISK_FULL, format!("the agent's disk is full: {detail}"))
+}
+
+/// Whether the disk is full or the user's quota is exceeded.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns the free space on the disk that contains `folder`, if known.
+pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
+    // Only root may use the reserved blocks.
+    let blocks = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
+    Some(blocks.saturating_mul(disk.f_frsize))
+}
+
+pub(crate) fn is_full(folder: &Path) -> bool {
+    free_bytes(folder).is_some_and(|free| free < FULL_BYTES)
+}
+
+/// Splits a range into parts that are small enough to buffer.
+pub(crate) fn split(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range.step_by(COPY_BYTES as usize).map(move |first| first..end.min(first + COPY_BYTES))
+}
+
+/// Creates a directory with mode 0700, or restricts an existing one to its owner.
+pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
+    let Ok(known) = fs::metadata(folder) else {
+        return DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    };
+    let mode = known.permissions().mode();
+    // Directories with the sticky bit, such as /tmp, are shared on purpose.
+    if mode & 0o077 != 0 && mode & 0o1000 == 0 {
+        let changed = fs::set_permissions(folder, Permissions::from_mode(mode & 0o700));
+        match changed {
+            Ok(()) => {
+                tracing::warn!(directory = %folder.display(), "restricted the directory to its owner")
+            }
+            Err(error) => {
+                tracing::warn!(directory = %folder.display(), %error, "failed to restrict permissions; other users may be able to read the directory")
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_has_its_own_code() {
+        let code = |error: io::Error| fault("agent-disk", "writing", &error).code;
+        assert_eq!(code(io::Error::from_raw_os_error(rustix::io::Errno::NOSPC.raw_os_error())), "agent-disk-full");
+        assert_eq!(code(io::Error::from_raw_os_error(rustix::io::Errno::DQUOT.raw_os_error())), "agent-disk-full");
+        assert_eq!(code(io::ErrorKind::PermissionDenied.into()), "agent-disk");
+    }
+
+    #[test]
+    fn data_directory_is_private() {
+        let base = tempfile::tempdir().expect("create a temporary directory");
+        let mode = |folder: &Path| fs::metadata(folder).expect("it exists").permissions().mode() & 0o7777;
+        let folder = base.path().join("new/agent");
+        private_folder(&folder).expect("create");
+        assert_eq!(mode(&folder), 0o700);
+        fs::set_permissions(&folder, Permissions::from_mode(0o755)).expect("set permissions");
+        private_folder(&folder).expect("restrict the directory");
+        assert_eq!(mode(&folder), 0o700);
+        fs::set_permissions(&folder, Permissions::from_mode(0o1777)).expect("set permissions");
+        private_folder(&folder).expect("restrict the directory");
+        assert_eq!(mode(&folder), 0o1777, "a shared directory should stay shared");
+    }
+}

@@ -1,0 +1,96 @@
+//! This machine's name, and the cores, memory and disk space that this process may use.
+
+pub(crate) mod disk;
+mod processors;
+
+pub use processors::nvidia_gpus;
+pub(crate) use processors::{cpu_class, gpu_model, has_fma};
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// Returns the host name, or an empty string if it is unknown.
+pub fn host_name() -> String {
+    static NAME: LazyLock<String> = LazyLock::new(|| {
+        let uname = || Some(std::process::Command::new("uname").arg("-n").output().ok()?.stdout);
+        let bytes = fs::read("/proc/sys/kernel/hostname").ok().or_else(uname).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).trim().into()
+    });
+    NAME.clone()
+}
+
+/// Returns the number of cores, respecting the affinity mask and the cgroup's CPU quota.
+pub fn cores() -> u32 {
+    static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    (*CORES).min(forge_event::limits::SLOTS_MAX as usize) as u32
+}
+
+/// Returns the machine's memory or the cgroup's limit, whichever is lower, or 0 if neither is known.
+pub fn memory_bytes() -> u64 {
+    static BYTES: LazyLock<u64> = LazyLock::new(|| memory_limit(|path| fs::read_to_string(path).ok()).unwrap_or(0));
+    *BYTES
+}
+
+/// Returns four fifths of the free space on the disk of `folder`, or 0 if that is unknown.
+pub fn disk_bytes(folder: &Path) -> u64 {
+    folder.ancestors().chain([Path::new(".")]).find_map(disk::free_bytes).unwrap_or(0) / 5 * 4
+}
+
+/// Returns the lowest of the physical memory and the limits of this process's cgroup and of all its ancestors.
+///
+/// Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`.
+fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+    });
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let files = groups.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (mount, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        // In a container, the mount's root may be the group itself. The ancestors include that case.
+        Some(
+            Path::new(group.trim_start_matches('/'))
+                .ancestors()
+                .map(move |group| Path::new(mount).join(group).join(file)),
+        )
+    });
+    // An unlimited group has `max`, or in version 1 a huge number.
+    files.flatten().filter_map(|file| read(&file)?.trim().parse().ok()).chain(physical).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit_with(files: &[(&str, &str)]) -> Option<u64> {
+        let all = || files.iter().chain(&[("/proc/meminfo", "MemTotal:       1000 kB\nMemFree: 1 kB\n")]);
+        memory_limit(|path| all().find(|(name, _)| Path::new(name) == path).map(|(_, text)| text.to_string()))
+    }
+
+    #[test]
+    fn lowest_limit_of_any_enclosing_cgroup_applies() {
+        assert_eq!(limit_with(&[]), Some(1_024_000));
+        let version_2 = [
+            ("/proc/self/cgroup", "0::/slurm/job_7\n"),
+            ("/sys/fs/cgroup/slurm/job_7/memory.max", "max\n"),
+            ("/sys/fs/cgroup/slurm/memory.max", "4096\n"),
+        ];
+        assert_eq!(limit_with(&version_2), Some(4096));
+        let version_1 = |limit| {
+            [
+                ("/proc/self/cgroup", "5:cpu:/\n4:memory:/docker/ab\n"),
+                ("/sys/fs/cgroup/memory/memory.limit_in_bytes", limit),
+            ]
+        };
+        assert_eq!(limit_with(&version_1("8192\n")), Some(8192));
+        assert_eq!(limit_with(&version_1("9223372036854771712\n")), Some(1_024_000));
+    }
+}

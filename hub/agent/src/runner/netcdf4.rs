@@ -1,0 +1,237 @@
+//! Presents a NetCDF-4 file as a [`Dataset`], and extracts slabs of its field.
+//!
+//! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
+
+use crate::machine::disk;
+use forge_adapters::climate_pca::cf;
+use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
+use forge_adapters::climate_pca::members::job_fault;
+use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Header, Variable};
+use forge_adapters::climate_pca::source::{Dataset, Source};
+use forge_adapters::encoding::encode;
+use forge_adapters::faults::FileFault;
+use forge_adapters::number::Number;
+use forge_projections::adapter::Fault;
+use hdf5_reader::{FilterRegistry, Hdf5File};
+use netcdf_reader::{
+    BlockCacheStorage, Error, NcAttrValue, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo, NcSliceInfoElem, NcType,
+    RangeRequestStorage,
+};
+use ruzstd::decoding::StreamingDecoder;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+/// The scratch files that the reader reads and writes.
+pub const INPUT: &str = "in";
+pub const SOURCE: &str = "source";
+pub const SLAB: &str = "slab";
+/// Block size and block count of the metadata cache.
+const BLOCK_BYTES: usize = 256 * 1024;
+const BLOCKS_MAX: usize = 64;
+/// Limits of the decompressed chunk cache. It can be small, because a slab reads each chunk once.
+const CHUNKS_BYTES_MAX: usize = 16 << 20;
+const CHUNKS_MAX: usize = 1 << 16;
+/// Maximum size of a decompressed chunk, and of a slab.
+const CHUNK_BYTES_MAX: usize = 256 << 20;
+/// HDF5 filter ID of Zstandard.
+const ZSTANDARD: u16 = 32015;
+
+/// What the reader prints, as JSON: the code and detail of a failure, if any.
+pub type Answer = Result<(), (String, String)>;
+
+/// Builds the error for a file that the library cannot read.
+pub fn unreadable(why: impl Display) -> FileFault {
+    let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
+    let fix = "if `ncdump` can read the file, rewrite it with `nccopy -d 1`";
+    FileFault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"), fix)
+}
+
+/// Runs in the scratch directory, prints an [`Answer`] and returns the exit code.
+pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
+    let answer: Answer = extract(variable, first).map_err(|fault| (fault.code.into(), fault.detail));
+    let answer = serde_json::to_string(&answer).expect("an answer is JSON");
+    i32::from(writeln!(io::stdout(), "{answer}").is_err())
+}
+
+/// Writes the [`Source`] of a variable, and the slab that starts at sample `first`.
+fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
+    let with_fix = |fault: FileFault| job_fault(fault.at(""));
+    let file = Netcdf4::open(INPUT).map_err(|error| with_fix(unreadable(error)))?;
+    let source = cf::describe(&file, variable).map_err(job_fault)?;
+    let end = source.member.samples.min(first + slab_samples(&file.header, &source));
+    let slab = source.read(&file, first..end).map_err(with_fix)?;
+    let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
+    written.map_err(|error| disk::fault("scratch-unwritable", "the scratch directory", &error))
+}
+
+/// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.
+fn slab_samples(header: &Header, source: &Source) -> u64 {
+    let [usual, most] =
+        [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
+    if source.member.samples <= usual {
+        return usual;
+    }
+    let chunk = || {
+        let chunks = Hdf5File::open(INPUT).ok()?.dataset(&header.variables[source.variable].name).ok()?.chunks()?;
+        Some(u64::from(*chunks.get(source.axis?)?))
+    };
+    let chunk = chunk().unwrap_or(1).clamp(1, most);
+    (usual / chunk).max(1) * chunk
+}
+
+struct Netcdf4 {
+    file: NcFile,
+    /// The variables of all groups, named by their paths.
+    header: Header,
+}
+
+impl Netcdf4 {
+    fn open(input: &str) -> Result<Netcdf4, Error> {
+        let (file, file_bytes) = (open(input)?, fs::metadata(input)?.len());
+        let mut header = Header { dimensions: Vec::new(), variables: Vec::new(), record_bytes: 0, file_bytes };
+        let mut indices = BTreeMap::new();
+        let mut groups = vec![(String::new(), file.root_group()?)];
+        while let Some((prefix, group)) = groups.pop() {
+            groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
+            for variable in &group.variables {
+                let dimensions = variable.dimensions().iter().map(|found| {
+                    *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
+                        let (name, length, record) = (found.name.clone(), found.size, found.is_unlimited);
+                        header.dimensions.push(Dimension { name, length, record });
+                        header.dimensions.len() - 1
+                    })
+                });
+                let attributes = variable.attributes().iter();
+                let attributes =
+                    attributes.filter_map(|found| Some((found.name.clone(), attribute_value(&found.value)?)));
+                let (name, kind) = (format!("{prefix}{}", variable.name), kind(variable.dtype()));
+                let (dimensions, attributes) = (dimensions.collect(), attributes.collect());
+                header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
+            }
+        }
+        Ok(Netcdf4 { file, header })
+    }
+}
+
+impl Dataset for Netcdf4 {
+    fn header(&self) -> &Header {
+        &self.header
+    }
+
+    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
+        let mut selections =
+            vec![NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 }; variable.dimensions.len()];
+        let mut shape = self.header.shape(variable);
+        if let Some((axis, Range { start, end })) = slab {
+            (selections[axis], shape[axis]) = (NcSliceInfoElem::Slice { start, end, step: 1 }, end - start);
+        }
+        let (path, slice) = (&variable.name, NcSliceInfo { selections });
+        macro_rules! read {
+            ($number:ty) => {{
+                let values = match shape.is_empty() {
+                    true => self.file.read_variable::<$number>(path),
+                    false => self.file.read_variable_slice::<$number>(path, &slice),
+                };
+                let values = values.map_err(unreadable)?;
+                if values.len() as u64 != shape.iter().product::<u64>() || !values.is_standard_layout() {
+                    return Err(unreadable("a variable does not have the shape of its dimensions"));
+                }
+                let (values, _) = values.into_raw_vec_and_offset();
+                Ok(values.into_iter().map(<$number>::to_be_bytes).collect::<Vec<_>>().into_flattened())
+            }};
+        }
+        match variable.kind {
+            Some(Number::BigI8) => read!(i8),
+            Some(Number::BigI16) => read!(i16),
+            Some(Number::BigI32) => read!(i32),
+            Some(Number::BigI64) => read!(i64),
+            Some(Number::BigU8) => read!(u8),
+            Some(Number::BigU16) => read!(u16),
+            Some(Number::BigU32) => read!(u32),
+            Some(Number::BigU64) => read!(u64),
+            Some(Number::BigF32) => read!(f32),
+            _ => read!(f64),
+        }
+    }
+}
+
+/// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4.
+fn open(input: &str) -> Result<NcFile, Error> {
+    let open = |metadata_mode| -> Result<NcFile, Error> {
+        let source = File::open(input)?;
+        let ranges = RangeRequestStorage::new(source.metadata()?.len(), move |first, count| {
+            let mut buffer = vec![0; count];
+            source.read_exact_at(&mut buffer, first)?;
+            Ok(buffer)
+        });
+        let options = NcOpenOptions {
+            chunk_cache_bytes: CHUNKS_BYTES_MAX,
+            chunk_cache_slots: CHUNKS_MAX,
+            max_read_bytes: CHUNK_BYTES_MAX,
+            max_chunk_bytes: CHUNK_BYTES_MAX,
+            filter_registry: Some(filters()),
+            metadata_mode,
+            ..NcOpenOptions::default()
+        };
+        let blocks = BlockCacheStorage::new(Arc::new(ranges), BLOCK_BYTES, BLOCKS_MAX);
+        let file = NcFile::from_storage_with_options(Arc::new(blocks), options)?;
+        file.root_group()?;
+        Ok(file)
+    };
+    open(NcMetadataMode::Strict).or_else(|error| open(NcMetadataMode::Lossy).map_err(|_| error))
+}
+
+/// Returns the library's filters plus Zstandard.
+fn filters() -> FilterRegistry {
+    let mut filters = FilterRegistry::new();
+    let zstandard = |bytes: &[u8]| -> io::Result<Vec<u8>> {
+        let mut chunk = Vec::new();
+        let decoder = StreamingDecoder::new(bytes).map_err(io::Error::other)?;
+        decoder.take(CHUNK_BYTES_MAX as u64).read_to_end(&mut chunk)?;
+        Ok(chunk)
+    };
+    filters.register(ZSTANDARD, Box::new(move |_, bytes, _| Ok(zstandard(bytes)?)));
+    filters
+}
+
+/// Maps a NetCDF type to a number format, or `None` if it is not numeric.
+fn kind(dtype: &NcType) -> Option<Number> {
+    Some(match dtype {
+        NcType::Byte => Number::BigI8,
+        NcType::Short => Number::BigI16,
+        NcType::Int => Number::BigI32,
+        NcType::Float => Number::BigF32,
+        NcType::Double => Number::BigF64,
+        NcType::UByte => Number::BigU8,
+        NcType::UShort => Number::BigU16,
+        NcType::UInt => Number::BigU32,
+        NcType::Int64 => Number::BigI64,
+        NcType::UInt64 => Number::BigU64,
+        _ => return None,
+    })
+}
+
+/// Converts an attribute, or returns `None` if classic files do not support its type.
+fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
+    let kind = match value {
+        NcAttrValue::Chars(words) => return Some(AttributeValue::Text(words.clone())),
+        NcAttrValue::Strings(words) => return Some(AttributeValue::Text(words.join(" "))),
+        NcAttrValue::Bytes(_) => Number::BigI8,
+        NcAttrValue::Shorts(_) => Number::BigI16,
+        NcAttrValue::Ints(_) => Number::BigI32,
+        NcAttrValue::Floats(_) => Number::BigF32,
+        NcAttrValue::Doubles(_) => Number::BigF64,
+        NcAttrValue::UBytes(_) => Number::BigU8,
+        NcAttrValue::UShorts(_) => Number::BigU16,
+        NcAttrValue::UInts(_) => Number::BigU32,
+        NcAttrValue::Int64s(_) => Number::BigI64,
+        NcAttrValue::UInt64s(_) => Number::BigU64,
+        NcAttrValue::UserDefined { .. } => return None,
+    };
+    Some(AttributeValue::Numbers(kind, value.as_f64_vec()?))
+}

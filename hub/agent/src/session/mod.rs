@@ -1,0 +1,464 @@
+//! Drives one connection to a hub, passing messages between the streams, the state machine and the host.
+
+mod end;
+mod host;
+mod streams;
+
+pub use end::End;
+pub use host::{Host, ShardEvent};
+
+use forge_event::limits::{GRACE_MS_MAX, INLINE_BYTES_MAX};
+use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
+use forge_network::{Connection, Identity, StreamSender};
+use forge_protocol::limits::PROGRESS_INTERVAL_MS;
+use forge_protocol::message::Checkpoint;
+use forge_protocol::{
+    AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, HubToAgent, Now, frame,
+};
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::time::Duration;
+use streams::{MessageReader, StreamResult};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
+
+/// Timeout for the response to `Hello`, which includes committing an event.
+const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
+/// The connection is closed if a control message cannot be written within this time.
+const WRITE_DEADLINE: Duration = Duration::from_secs(10);
+/// How long to wait for the hub to close the connection after `Leaving`.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
+/// How often the load is sampled while no shard is running.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Load changes smaller than this are not reported.
+const REPORT_PERMILLE: u16 = 100;
+
+/// A command from the agent's handle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    Run,
+    /// Finish and deliver all shards, then disconnect.
+    Drain,
+    Stop,
+}
+
+/// The agent state that outlives individual connections.
+pub struct AgentState<H> {
+    pub machine: AgentSession,
+    pub host: H,
+    pub key: Identity,
+    pub slots: u32,
+    pub capabilities: Capabilities,
+    started: Instant,
+    /// When the last session ended.
+    offline_since: Instant,
+}
+
+impl<H: Host> AgentState<H> {
+    pub fn new(machine: AgentSession, host: H, key: Identity, slots: u32, capabilities: Capabilities) -> AgentState<H> {
+        AgentState { machine, host, key, slots, capabilities, started: Instant::now(), offline_since: Instant::now() }
+    }
+
+    /// Waits for `future` between sessions, and keeps the shards going meanwhile.
+    ///
+    /// After the longest grace period they are stopped, because the hub has given them to other agents.
+    pub async fn while_offline<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let give_up_at = self.offline_since + Duration::from_millis(GRACE_MS_MAX);
+        tokio::pin!(future);
+        loop {
+            let is_working = self.machine.unfinished().next().is_some();
+            tokio::select! {
+                biased;
+                output = &mut future => return output,
+                event = self.host.next() => if let ShardEvent::Ended(lease, outcome) = event {
+                    self.machine.handle_finished(lease, outcome);
+                },
+                () = tokio::time::sleep_until(give_up_at), if is_working => {
+                    tracing::warn!(agent = %self.machine.agent(), "disconnected for too long; stopping all shards");
+                    for lease in self.machine.unfinished().collect::<Vec<_>>() {
+                        self.machine.handle_cancel(lease);
+                        self.host.cancel(lease);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
+    fn progress(&self) -> Vec<(LeaseId, u16)> {
+        let permille = |lease| self.machine.outcome(lease).map_or_else(|| self.host.progress_permille(lease), |_| 1000);
+        self.machine.leases().map(|lease| (lease, permille(lease))).collect()
+    }
+
+    /// The current time on the state machine's clock.
+    fn now(&self) -> Now {
+        Now(self.started.elapsed().as_millis() as u64)
+    }
+}
+
+/// Runs a session until it ends, then closes the connection.
+pub async fn run<C: Connection, H: Host>(
+    connection: &C,
+    agent: &mut AgentState<H>,
+    order: &mut watch::Receiver<Order>,
+) -> End {
+    let end = match open(connection, agent).await {
+        Ok(session) => {
+            let end = session.serve(order).await;
+            agent.offline_since = Instant::now();
+            end
+        }
+        Err(end) => end,
+    };
+    agent.machine.handle_disconnected();
+    let code = match &end {
+        End::Protocol(_) => CloseCode::Protocol,
+        End::Chain(_) => CloseCode::ChainFault,
+        // The hub need not wait for this agent to return.
+        End::Stopped => CloseCode::GoingAway,
+        _ => CloseCode::Done,
+    };
+    connection.close(code.number(), code.phrase());
+    end
+}
+
+/// Exchanges `Hello` and `Welcome`.
+async fn open<'a, C: Connection, H: Host>(
+    connection: &'a C,
+    agent: &'a mut AgentState<H>,
+) -> Result<Session<'a, C, H>, End> {
+    let hello = agent.machine.hello(agent.slots, agent.capabilities.clone());
+    let exchange = async {
+        let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
+        send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.map_err(|_| End::of(connection, false))?;
+        let mut control = MessageReader::new(recv);
+        let first = control.next_control(connection, false).await?;
+        Ok((send, control, first))
+    };
+    let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
+    let response = response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())));
+    if !matches!(response, Ok(_) | Err(End::Closed { code: CloseCode::Duplicate, .. })) {
+        agent.machine.handle_unanswered();
+    }
+    let (send, control, first) = response?;
+    let HubToAgent::Welcome(welcome) = first else { return Err(End::Protocol("expected Welcome".into())) };
+    let now = agent.now();
+    for lease in agent.machine.handle_welcome(&welcome, now).map_err(End::Chain)? {
+        agent.host.cancel(lease);
+    }
+    agent.host.save_session(&welcome);
+    agent.host.connected(&welcome.hubs);
+    tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session established");
+    let report_at = Instant::now() + PROGRESS_INTERVAL;
+    Ok(Session {
+        connection,
+        agent,
+        send,
+        control,
+        tasks: FuturesUnordered::new(),
+        streams: BTreeMap::new(),
+        timer: Box::pin(tokio::time::sleep_until(report_at)),
+        report_at,
+        save_at: Instant::now() + SAVE_INTERVAL,
+        reported: None,
+        leaving: Leaving::No,
+    })
+}
+
+/// The progress of a graceful shutdown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leaving {
+    No,
+    /// `Draining` has been sent.
+    Draining,
+    /// `Leaving` has been sent, and the hub should close the connection by this time.
+    Left(Instant),
+}
+
+struct Session<'a, C: Connection, H> {
+    connection: &'a C,
+    agent: &'a mut AgentState<H>,
+    send: C::Sender,
+    control: MessageReader<C::Receiver>,
+    tasks: FuturesUnordered<BoxFuture<'static, StreamResult<C>>>,
+    /// The sending halves of attempts that have no outcome yet.
+    streams: BTreeMap<LeaseId, C::Sender>,
+    timer: Pin<Box<Sleep>>,
+    report_at: Instant,
+    save_at: Instant,
+    /// The most recently reported load.
+    reported: Option<u16>,
+    leaving: Leaving,
+}
+
+impl<C: Connection, H: Host> Session<'_, C, H> {
+    async fn serve(mut self, order: &mut watch::Receiver<Order>) -> End {
+        order.mark_changed();
+        loop {
+            if let Err(end) = self.send_due().await {
+                return end;
+            }
+            let handled = tokio::select! {
+                biased;
+                // Fails once the agent's handle is dropped, which disables this branch.
+                Ok(()) = order.changed() => {
+                    let wanted = *order.borrow_and_update();
+                    match wanted {
+                        Order::Stop => Err(End::Stopped),
+                        Order::Drain => self.drain().await,
+                        Order::Run => Ok(()),
+                    }
+                }
+                message = self.control.next_control(self.connection, true) => self.handle_control(message),
+                Some(result) = self.tasks.next() => self.handle_tasks(result),
+                event = self.agent.host.next() => self.handle_shard(event).await,
+                stream = self.connection.accept_stream() => match stream {
+                    Ok((send, recv)) => {
+                        self.tasks.push(streams::read_first(send, recv).boxed());
+                        // One packet can carry several assignments.
+                        while let Some(Ok((send, recv))) = self.connection.accept_stream().now_or_never() {
+                            self.tasks.push(streams::read_first(send, recv).boxed());
+                        }
+                        Ok(())
+                    }
+                    Err(_) => Err(self.ended()),
+                },
+                () = self.timer.as_mut() => self.handle_timer().await,
+            };
+            if let Err(end) = handled {
+                return end;
+            }
+        }
+    }
+
+    async fn handle_shard(&mut self, event: ShardEvent) -> Result<(), End> {
+        match event {
+            ShardEvent::Checkpoint { lease, cells, result } => self.send_checkpoint(lease, cells, result).await,
+            ShardEvent::Ended(lease, outcome) => {
+                if self.agent.machine.handle_finished(lease, outcome)
+                    && let Some(send) = self.streams.remove(&lease)
+                {
+                    self.send_outcome(lease, send);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Classifies how the connection ended. After `Leaving`, any closure counts as clean.
+    fn ended(&self) -> End {
+        if matches!(self.leaving, Leaving::Left(_)) { End::Left } else { End::of(self.connection, true) }
+    }
+
+    /// Sends any control messages that are due, and arms the timer for the next ones.
+    async fn send_due(&mut self) -> Result<(), End> {
+        let now = self.agent.now();
+        if let Some(due) = self.agent.machine.poll_signature(now) {
+            let message = signing::message(self.agent.machine.agent(), due.upto, &due.head);
+            let signature = self.agent.key.sign(&message);
+            self.send_control(&AgentToHub::SignResults(forge_protocol::Signature {
+                upto: due.upto,
+                head: due.head,
+                signature,
+            }))
+            .await?;
+        }
+        if self.leaving == Leaving::Draining && self.agent.machine.is_idle() {
+            self.send_control(&AgentToHub::Leaving).await?;
+            self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
+        }
+        if self.agent.machine.leases().next().is_some() {
+            let soon = self.agent.started + Duration::from_millis(now.0) + PROGRESS_INTERVAL;
+            self.report_at = self.report_at.min(soon);
+        }
+        let sign_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
+        let due = match self.leaving {
+            Leaving::Left(until) => self.report_at.min(until),
+            Leaving::No | Leaving::Draining => self.report_at,
+        };
+        let due = sign_at.map_or(due, |at| at.min(due));
+        // An early wake-up is cheaper than resetting the timer for every shard.
+        if due < self.timer.deadline() || self.timer.is_elapsed() {
+            self.timer.as_mut().reset(due);
+        }
+        Ok(())
+    }
+
+    async fn handle_timer(&mut self) -> Result<(), End> {
+        let now = Instant::now();
+        if matches!(self.leaving, Leaving::Left(until) if until <= now) {
+            return Err(End::Left);
+        }
+        if self.save_at <= now {
+            self.save_at = now + SAVE_INTERVAL;
+            self.agent.host.save_chain(self.agent.machine.chain());
+        }
+        if self.report_at <= now {
+            self.report_at = now + REPORT_INTERVAL;
+            let load = self.agent.host.load_permille();
+            let shards = self.agent.progress();
+            if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
+                self.reported = Some(load);
+                self.send_control(&AgentToHub::Report { load_permille: load, shards }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn drain(&mut self) -> Result<(), End> {
+        if self.leaving == Leaving::No {
+            self.agent.host.draining();
+            self.send_control(&AgentToHub::Draining).await?;
+            self.leaving = Leaving::Draining;
+        }
+        Ok(())
+    }
+
+    fn handle_control(&mut self, message: Result<HubToAgent, End>) -> Result<(), End> {
+        let message = match message {
+            Ok(message) => message,
+            Err(_) if matches!(self.leaving, Leaving::Left(_)) => return Err(End::Left),
+            Err(end) => return Err(end),
+        };
+        match message {
+            HubToAgent::Addresses(hubs) => {
+                self.agent.host.hubs_changed(&hubs);
+                Ok(())
+            }
+            // The node is shutting down. The agent keeps its leases and moves to another node.
+            HubToAgent::Drain => Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
+            // The next `Welcome` reveals whether the chains differ.
+            HubToAgent::SignatureRejected { position } => {
+                tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature");
+                Err(End::Closed { code: CloseCode::Rejoin, was_up: true })
+            }
+            other => Err(End::Protocol(format!("unexpected {other:?} on the control stream"))),
+        }
+    }
+
+    /// Handles one task's result, then those of all other tasks that are ready.
+    fn handle_tasks(&mut self, first: StreamResult<C>) -> Result<(), End> {
+        self.handle_task(first)?;
+        while let Some(Some(next)) = self.tasks.next().now_or_never() {
+            self.handle_task(next)?;
+        }
+        Ok(())
+    }
+
+    fn handle_task(&mut self, result: StreamResult<C>) -> Result<(), End> {
+        match result {
+            StreamResult::Assign { send, reader, assign } => {
+                let lease = assign.lease;
+                self.tasks.push(streams::read_reply(lease, reader).boxed());
+                match self.agent.machine.handle_assign(lease) {
+                    AssignAction::Run => match self.agent.host.start(assign) {
+                        Some(outcome) => {
+                            self.agent.machine.handle_finished(lease, outcome);
+                            self.send_outcome(lease, send);
+                        }
+                        None => drop(self.streams.insert(lease, send)),
+                    },
+                    AssignAction::AlreadyRunning => {
+                        self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), false);
+                    }
+                    AssignAction::SendOutcome => self.send_outcome(lease, send),
+                }
+            }
+            StreamResult::ReadLog { send, request } => {
+                let part = frame::encode(&AgentToHub::Log(self.agent.host.read_log(request)));
+                self.write(request.lease, send, part, true);
+            }
+            StreamResult::Written { lease, send } => {
+                // The shard may have finished while `AlreadyRunning` was being sent.
+                if self.agent.machine.outcome(lease).is_some() {
+                    self.send_outcome(lease, send);
+                } else {
+                    self.streams.insert(lease, send);
+                }
+            }
+            StreamResult::Reply { lease, reply } => return self.handle_reply(lease, reply),
+            // A reset is equivalent to `Cancel`. A lost connection is reported by the control stream.
+            StreamResult::Ended { lease: Some(lease) } if self.connection.end().is_none() => {
+                return self.handle_reply(lease, HubToAgent::Cancel { reason: CancelReason::Ended });
+            }
+            StreamResult::Ended { .. } => {}
+            StreamResult::Protocol(what) => return Err(End::Protocol(what)),
+        }
+        Ok(())
+    }
+
+    fn handle_reply(&mut self, lease: LeaseId, reply: HubToAgent) -> Result<(), End> {
+        match reply {
+            HubToAgent::Ack { position, outcome } => {
+                if let ResultOutcome::Rejected(code) = outcome {
+                    tracing::debug!(%lease, code = code.name(), "result rejected");
+                }
+                let now = self.agent.now();
+                self.agent.machine.handle_ack(lease, position, now).map_err(End::Chain)
+            }
+            HubToAgent::FailureRecorded => {
+                self.agent.machine.handle_failure_recorded(lease);
+                Ok(())
+            }
+            HubToAgent::Cancel { .. } => {
+                self.streams.remove(&lease);
+                if self.agent.machine.handle_cancel(lease) {
+                    self.agent.host.cancel(lease);
+                }
+                Ok(())
+            }
+            other => Err(End::Protocol(format!("unexpected {other:?} on an attempt stream"))),
+        }
+    }
+
+    /// Sends an attempt's result or failure, and finishes the stream.
+    fn send_outcome(&mut self, lease: LeaseId, send: C::Sender) {
+        let bytes = match self.agent.machine.outcome(lease) {
+            Some(AttemptOutcome::Result { digest, bytes }) => {
+                frame::encode(&AgentToHub::Result { digest: *digest, bytes: bytes.clone() })
+            }
+            Some(AttemptOutcome::Failed { code, detail }) => {
+                frame::encode(&AgentToHub::Failed { code: code.clone(), detail: detail.clone() })
+            }
+            None => return,
+        };
+        self.write(lease, send, bytes, true);
+    }
+
+    /// Writes as much as possible immediately, and the rest in the background.
+    fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, finish: bool) {
+        let written = match send.write(&bytes).now_or_never() {
+            Some(Ok(count)) => count,
+            Some(Err(_)) => return,
+            None => 0,
+        };
+        if written == bytes.len() && finish {
+            send.finish();
+        } else {
+            self.tasks.push(streams::write(lease, send, bytes, written, finish).boxed());
+        }
+    }
+
+    /// Signs and sends a checkpoint.
+    async fn send_checkpoint(&mut self, lease: LeaseId, cells: u64, bytes: Vec<u8>) -> Result<(), End> {
+        if !self.agent.machine.holds(lease) || bytes.len() > INLINE_BYTES_MAX {
+            return Ok(());
+        }
+        let message = signing::checkpoint_message(self.agent.machine.agent(), lease, cells, &Digest::of(&bytes));
+        let signature = self.agent.key.sign(&message);
+        self.send_control(&AgentToHub::Checkpoint(Checkpoint { lease, cells, bytes, signature })).await
+    }
+
+    async fn send_control(&mut self, message: &AgentToHub) -> Result<(), End> {
+        let bytes = frame::encode(message);
+        match tokio::time::timeout(WRITE_DEADLINE, self.send.write_all(&bytes)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(self.ended()),
+            Err(_) => Err(End::Protocol("timed out writing to the control stream".into())),
+        }
+    }
+}

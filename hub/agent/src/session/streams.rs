@@ -1,0 +1,113 @@
+//! Per-stream reads and writes, which the session polls concurrently with its other events.
+
+use super::end::End;
+use forge_event::LeaseId;
+use forge_network::{Connection, StreamReceiver, StreamSender};
+use forge_protocol::log::LogRequest;
+use forge_protocol::message::Assign;
+use forge_protocol::{Assembler, FrameError, HubToAgent};
+
+/// The outcome of an operation on a stream.
+pub(crate) enum StreamResult<C: Connection> {
+    Assign {
+        send: C::Sender,
+        reader: MessageReader<C::Receiver>,
+        assign: Assign,
+    },
+    ReadLog {
+        send: C::Sender,
+        request: LogRequest,
+    },
+    Reply {
+        lease: LeaseId,
+        reply: HubToAgent,
+    },
+    /// `AlreadyRunning` was sent, and the stream is waiting for the outcome.
+    Written {
+        lease: LeaseId,
+        send: C::Sender,
+    },
+    /// The stream was finished or reset, or the connection was lost.
+    Ended {
+        lease: Option<LeaseId>,
+    },
+    Protocol(String),
+}
+
+/// Reads the first message of a stream that the hub has opened.
+pub(crate) async fn read_first<C: Connection>(send: C::Sender, recv: C::Receiver) -> StreamResult<C> {
+    let mut reader = MessageReader::new(recv);
+    match reader.next().await {
+        Ok(Some(HubToAgent::Assign(assign))) => StreamResult::Assign { send, reader, assign },
+        Ok(Some(HubToAgent::ReadLog(request))) => StreamResult::ReadLog { send, request },
+        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign or ReadLog, got {other:?}")),
+        Ok(None) => StreamResult::Ended { lease: None },
+        Err(error) => StreamResult::Protocol(error.to_string()),
+    }
+}
+
+/// Reads the hub's final message for an attempt.
+pub(crate) async fn read_reply<C: Connection>(
+    lease: LeaseId,
+    mut reader: MessageReader<C::Receiver>,
+) -> StreamResult<C> {
+    match reader.next().await {
+        Ok(Some(reply)) => StreamResult::Reply { lease, reply },
+        Ok(None) => StreamResult::Ended { lease: Some(lease) },
+        Err(error) => StreamResult::Protocol(error.to_string()),
+    }
+}
+
+/// Writes `bytes[from..]`, then finishes the stream if `finish` is set.
+///
+/// No timeout is needed: the hub has a deadline for each stream, at which it closes it.
+pub(crate) async fn write<C: Connection>(
+    lease: LeaseId,
+    mut send: C::Sender,
+    bytes: Vec<u8>,
+    from: usize,
+    finish: bool,
+) -> StreamResult<C> {
+    match send.write_all(&bytes[from..]).await {
+        Ok(()) if !finish => return StreamResult::Written { lease, send },
+        Ok(()) => send.finish(),
+        // If the hub stopped the stream, the reading half reports it.
+        Err(_) => {}
+    }
+    StreamResult::Ended { lease: None }
+}
+
+/// Reads messages from a stream.
+pub(crate) struct MessageReader<R> {
+    recv: R,
+    assembler: Assembler,
+}
+
+impl<R: StreamReceiver> MessageReader<R> {
+    pub(crate) fn new(recv: R) -> MessageReader<R> {
+        MessageReader { recv, assembler: Assembler::new() }
+    }
+
+    /// Returns the next message, or `None` if the stream was finished or reset or the connection was lost. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<HubToAgent>, FrameError> {
+        loop {
+            if let Some(message) = self.assembler.next()? {
+                return Ok(Some(message));
+            }
+            match self.recv.read().await {
+                Ok(Some(bytes)) => self.assembler.push(&bytes),
+                Ok(None) => return self.assembler.finish().map(|()| None),
+                Err(_) => return Ok(None),
+            }
+        }
+    }
+
+    /// Like [`MessageReader::next`], but for the control stream, whose closure ends the session.
+    pub(crate) async fn next_control(&mut self, connection: &impl Connection, was_up: bool) -> Result<HubToAgent, End> {
+        match self.next().await {
+            Ok(Some(message)) => Ok(message),
+            Ok(None) => Err(End::of(connection, was_up)),
+            Err(error) => Err(End::Protocol(error.to_string())),
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! One agent's queued and running shards.
+
+pub(crate) mod activity;
+mod host;
+mod packs;
+pub(crate) mod pool;
+mod report;
+
+use crate::attempt::Placement;
+use crate::blobs::{Blobs, ShardBlobs};
+use crate::data_dir::running_file::RunningFile;
+use crate::executors::Registry;
+use crate::session::ShardEvent;
+use activity::{FailureLog, ShardCounts};
+use forge_event::{EventIndex, LeaseId, Resources, ShardReportedFailed};
+use forge_kernels::host::Stop;
+use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, HAND_BACK_AFTER_MS, PRESENTED_MAX};
+use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::{Assign, AttemptOutcome, RunQueue};
+use host::{Checkpoints, ShardHost};
+use packs::Packs;
+use pool::{Pool, ReadyShard};
+use report::Report;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// The shards that an agent has accepted. They keep running while the agent reconnects.
+pub(crate) struct Work {
+    registry: Arc<Registry>,
+    /// That of the latest session.
+    pub incarnation: EventIndex,
+    pool: Pool,
+    /// The kinds that the agent's owner accepts; empty means all.
+    kinds: Vec<String>,
+    queue: RunQueue,
+    /// When to hand back the waiting shards that allow it, in the order of the queue.
+    hand_back_times: VecDeque<(Instant, LeaseId)>,
+    /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
+    running: BTreeMap<LeaseId, ShardHost>,
+    packs: Packs,
+    /// Results of `running` shards that have yet to be passed on.
+    ended: VecDeque<(LeaseId, Result<Vec<u8>, Stop>)>,
+    /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
+    successors: BTreeMap<LeaseId, Assign>,
+    pub running_file: RunningFile,
+    /// Cloned for each compute task.
+    report_sender: mpsc::Sender<Report>,
+    reports: mpsc::Receiver<Report>,
+    blobs: Arc<Blobs>,
+    checkpoint_interval: Duration,
+    /// Shared with the agent's handle.
+    pub counts: Arc<Mutex<ShardCounts>>,
+    failures: FailureLog,
+}
+
+impl Work {
+    pub(crate) fn new(
+        registry: Registry,
+        kinds: Vec<String>,
+        checkpoint_interval: Duration,
+        capacity: Resources,
+        running_file: RunningFile,
+        pool: Pool,
+        blobs: Arc<Blobs>,
+    ) -> Work {
+        let (report_sender, reports) = mpsc::channel(PRESENTED_MAX);
+        Work {
+            registry: Arc::new(registry),
+            incarnation: EventIndex::default(),
+            pool,
+            kinds,
+            queue: RunQueue::new(capacity),
+            hand_back_times: VecDeque::new(),
+            running: BTreeMap::new(),
+            packs: Packs::default(),
+            ended: VecDeque::new(),
+            successors: BTreeMap::new(),
+            running_file,
+            report_sender,
+            reports,
+            blobs,
+            checkpoint_interval,
+            counts: Arc::default(),
+            failures: FailureLog::default(),
+        }
+    }
+
+    /// Accepts a shard. Returns its outcome if it finished immediately.
+    pub(crate) fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        let lease = assign.lease;
+        self.accept(assign).inspect(|outcome| self.record(lease, outcome))
+    }
+
+    fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
+        self.failures.record(lease, outcome);
+        match outcome {
+            AttemptOutcome::Result { .. } => self.count(|counts| counts.completed += 1),
+            AttemptOutcome::Failed { .. } => self.count(|counts| counts.failed += 1),
+        }
+    }
+
+    fn count(&self, change: impl FnOnce(&mut ShardCounts)) {
+        change(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn accept(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        if self.running.contains_key(&assign.lease) {
+            self.successors.insert(assign.lease, assign);
+            return None;
+        }
+        let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
+        let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
+            let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
+            return Some(outcome(Err(Stop::failed("unknown-kind", detail))));
+        };
+        if executor.is_instant(&assign.payload) {
+            return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
+        }
+        let hand_back = assign.may_hand_back.then_some(assign.lease);
+        if let Err(error) = self.queue.push(assign) {
+            return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
+        }
+        let time = |lease| (Instant::now() + Duration::from_millis(HAND_BACK_AFTER_MS), lease);
+        self.hand_back_times.extend(hand_back.map(time));
+        self.start_waiting();
+        None
+    }
+
+    /// Stops a shard, or drops it if it has not started.
+    pub(crate) fn cancel(&mut self, lease: LeaseId) {
+        self.queue.withdraw(lease);
+        self.hand_back_times.retain(|(_, waiting)| *waiting != lease);
+        self.successors.remove(&lease);
+        if let Some(host) = self.running.get(&lease) {
+            host.cancel();
+        }
+        self.start_waiting();
+    }
+
+    /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
+    pub(crate) async fn next(&mut self) -> ShardEvent {
+        loop {
+            while let Some((lease, result)) = self.ended.pop_front() {
+                if let Some(outcome) = self.end(lease, result) {
+                    return ShardEvent::Ended(lease, outcome);
+                }
+            }
+            let now = Instant::now();
+            if let Some((_, lease)) = self.hand_back_times.pop_front_if(|(at, _)| *at <= now) {
+                return ShardEvent::Ended(lease, self.hand_back(lease));
+            }
+            while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
+                self.pool.upload(job, members, self.report_sender.clone());
+            }
+            let due = self.hand_back_times.front().map(|(at, _)| *at).into_iter().chain(self.packs.next_due()).min();
+            let report = match due {
+                Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
+                None => self.reports.recv().await,
+            };
+            if let Some(event) = report.and_then(|report| self.handle(report)) {
+                return event;
+            }
+        }
+    }
+
+    fn handle(&mut self, report: Report) -> Option<ShardEvent> {
+        match report {
+            Report::Checkpoint { lease, .. } if self.successors.contains_key(&lease) => {}
+            Report::Checkpoint { lease, cells, result } => {
+                return Some(ShardEvent::Checkpoint { lease, cells, result });
+            }
+            Report::Uploading(lease) => self.release(lease),
+            Report::Packed(member) => {
+                self.release(member.lease);
+                self.packs.add(*member);
+            }
+            Report::Uploaded(job, results) => {
+                self.packs.uploaded(job);
+                self.ended.extend(results);
+            }
+            Report::Ended(lease, result) => self.ended.push_back((lease, result)),
+        }
+        None
+    }
+
+    /// Frees the resources of a shard, unless that has been done already.
+    fn release(&mut self, lease: LeaseId) {
+        self.queue.finish(lease);
+        self.start_waiting();
+        self.running_file.remove(lease);
+    }
+
+    /// Forgets a shard that has ended, and returns the outcome to report for its lease, if any.
+    fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) -> Option<AttemptOutcome> {
+        let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
+        self.release(lease);
+        if is_cancelled {
+            self.count(|counts| counts.cancelled += 1);
+            return self.successors.remove(&lease).and_then(|assign| self.start(assign));
+        }
+        Some(outcome(result)).inspect(|outcome| self.record(lease, outcome))
+    }
+
+    /// Gives up a shard that has not started, so that an agent with a free core can run it.
+    fn hand_back(&mut self, lease: LeaseId) -> AttemptOutcome {
+        tracing::debug!(%lease, "handing back a shard that has not started");
+        self.queue.withdraw(lease);
+        self.start_waiting();
+        let detail = format!("the agent had no free core within {} s", HAND_BACK_AFTER_MS / 1000);
+        outcome(Err(Stop::failed(ShardReportedFailed::NOT_STARTED_IN_TIME, detail)))
+    }
+
+    /// Returns what a task has printed so far.
+    pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
+        // A cancelled run may belong to a job that had the same ID before the cluster was recovered.
+        let logs = self.running.get(&lease).filter(|host| !host.is_cancelled()).and_then(|host| host.attempt()?.logs());
+        // A log that cannot be read fails its attempt when that ends.
+        logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
+    }
+
+    /// The share of cores in use.
+    pub(crate) fn load_permille(&self) -> u16 {
+        self.queue.load_permille()
+    }
+
+    /// Returns how far a shard has got, or 0 if it has not started.
+    pub(crate) fn progress_permille(&self, lease: LeaseId) -> u16 {
+        self.running.get(&lease).map_or(0, ShardHost::progress_permille)
+    }
+
+    /// Starts queued shards for as long as the next one fits.
+    fn start_waiting(&mut self) {
+        while let Some(assign) = self.queue.start_next() {
+            self.hand_back_times.pop_front_if(|(_, lease)| *lease == assign.lease);
+            self.running_file.add(assign.lease);
+            let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
+            let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
+            let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
+            // Shards that start at the same time cannot tell which GPUs the others will free, so each frees all that it can.
+            let free = self.queue.free();
+            let room = if assign.resources.gpus > 0 { Resources { gpus: 0, ..free } } else { free };
+            let placement = Placement { incarnation: self.incarnation, project: assign.project, room };
+            let host = ShardHost::new(assign.resources, placement, blobs, checkpoints);
+            self.running.insert(assign.lease, host.clone());
+            self.pool.submit(ReadyShard {
+                lease: assign.lease,
+                executor: executor.clone(),
+                registry: self.registry.clone(),
+                payload: assign.payload,
+                host,
+                reports: self.report_sender.clone(),
+            });
+        }
+        self.count(|counts| counts.running = self.running.len() as u64);
+    }
+}
+
+impl Drop for Work {
+    /// Stops all shards. The agent is shutting down in an orderly way, so none of them has crashed it.
+    fn drop(&mut self) {
+        self.running.values().for_each(ShardHost::cancel);
+        self.running_file.disable();
+    }
+}
+
+/// Converts an executor's result into the outcome reported to the hub.
+fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
+    let failed = |code: &str, mut detail: String| {
+        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        AttemptOutcome::Failed { code: code.chars().filter(char::is_ascii).take(CODE_BYTES_MAX).collect(), detail }
+    };
+    match result {
+        Ok(bytes) if bytes.len() > forge_event::limits::INLINE_BYTES_MAX => {
+            failed("too-large-inline", format!("result of {} bytes exceeds the 64 KiB inline limit", bytes.len()))
+        }
+        Ok(bytes) => AttemptOutcome::of(bytes),
+        Err(Stop::Cancelled) => failed("cancelled", "the shard was cancelled".into()),
+        Err(Stop::BadPayload) => failed("bad-payload", "this agent cannot decode the payload".into()),
+        Err(Stop::Failed { code, detail }) => failed(code, detail),
+    }
+}

@@ -1,0 +1,126 @@
+//! Compute threads, shared by all agents in a process.
+
+use super::host::ShardHost;
+use super::packs::{self, Finished, Member};
+use super::report::Report;
+use crate::executors::{Executor, Registry};
+use forge_event::{JobId, LeaseId, ShardReportedFailed};
+use forge_kernels::host::Stop;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
+
+/// Maximum number of compute threads per process: enough for the largest agent.
+const THREADS_MAX: usize = forge_event::limits::SLOTS_MAX as usize;
+/// How often a delayed failure report checks for cancellation.
+const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A failure report is delayed by at most 2 to this power, in seconds.
+const DELAY_LOG2_MAX: u32 = 3;
+
+/// A shard to run.
+pub(crate) struct ReadyShard {
+    pub lease: LeaseId,
+    pub executor: Arc<dyn Executor>,
+    /// All executors of the agent.
+    pub registry: Arc<Registry>,
+    pub payload: Vec<u8>,
+    pub host: ShardHost,
+    /// Has capacity for the maximum number of leases that an agent can hold.
+    pub reports: mpsc::Sender<Report>,
+}
+
+/// A thread pool with a single queue. An agent never runs more shards than it has slots, and uploads take further threads.
+#[derive(Clone, Debug)]
+pub(crate) struct Pool {
+    threads: Arc<Threads>,
+    /// Consecutive shards that failed because the disk was full.
+    disk_full_count: Arc<AtomicU32>,
+}
+
+/// A runtime used only for its blocking pool. Dropping a runtime normally waits for those threads; this wrapper does
+/// not, because nobody needs the shards of a stopped agent. `None` only during drop.
+#[derive(Debug)]
+struct Threads(Option<Runtime>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Default for Pool {
+    /// Threads are spawned on demand.
+    fn default() -> Pool {
+        let mut builder = Builder::new_current_thread();
+        let runtime = builder.thread_name("forge-compute").max_blocking_threads(THREADS_MAX).build();
+        let runtime = runtime.expect("building a runtime without I/O cannot fail");
+        Pool { threads: Arc::new(Threads(Some(runtime))), disk_full_count: Arc::default() }
+    }
+}
+
+impl Pool {
+    pub(crate) fn submit(&self, shard: ReadyShard) {
+        let disk_full_count = self.disk_full_count.clone();
+        self.spawn(move || {
+            let started = tokio::time::Instant::now();
+            if let Some(attempt) = shard.host.attempt() {
+                shard.registry.make_room_for(&shard.executor, attempt.placement().room);
+            }
+            let result = run(&shard);
+            delay_if_disk_full(&shard, &result, &disk_full_count);
+            let report = result.and_then(|result| finish(&shard, result, started));
+            // The agent may have been dropped.
+            let _ = shard.reports.blocking_send(report.unwrap_or_else(|stop| Report::Ended(shard.lease, Err(stop))));
+        });
+    }
+
+    /// Uploads a pack of one job's tasks.
+    pub(crate) fn upload(&self, job: JobId, members: Vec<Member>, reports: mpsc::Sender<Report>) {
+        self.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
+    }
+
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
+        self.threads.0.as_ref().expect("the runtime is only taken on drop").spawn_blocking(work);
+    }
+}
+
+/// Deals with the logs and files that the executor has left, if any, and returns the shard's last report.
+fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) -> Result<Report, Stop> {
+    let finished = shard.host.attempt().map_or(Ok(None), |attempt| Finished::of(attempt, &result, started))?;
+    match finished {
+        None => Ok(Report::Ended(shard.lease, Ok(result))),
+        Some(finished) if finished.is_small() => Ok(Report::Packed(Box::new(finished.into_member()?))),
+        Some(finished) => {
+            let _ = shard.reports.blocking_send(Report::Uploading(shard.lease));
+            Ok(Report::Ended(shard.lease, Ok(finished.upload_alone()?)))
+        }
+    }
+}
+
+/// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free slot, and
+/// the hub would keep sending it shards.
+fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
+    if !matches!(result, Err(Stop::Failed { code: ShardReportedFailed::DISK_FULL, .. })) {
+        return disk_full_count.store(0, Ordering::Relaxed);
+    }
+    let Some(earlier) = disk_full_count.fetch_add(1, Ordering::Relaxed).checked_sub(1) else { return };
+    let end = Instant::now() + Duration::from_secs(1 << earlier.min(DELAY_LOG2_MAX));
+    while Instant::now() < end && !shard.host.is_cancelled() {
+        std::thread::sleep(DELAY_POLL_INTERVAL);
+    }
+}
+
+/// Runs a task, retrying once if the executor panics.
+fn run(shard: &ReadyShard) -> Result<Vec<u8>, Stop> {
+    for _ in 0..2 {
+        let mut host = shard.host.clone();
+        match catch_unwind(AssertUnwindSafe(|| shard.executor.run(&shard.payload, &mut host))) {
+            Ok(result) => return result,
+            Err(_) => tracing::error!(lease = %shard.lease, kind = shard.executor.kind(), "an executor panicked"),
+        }
+    }
+    Err(Stop::failed("panicked", "the executor panicked twice"))
+}

@@ -1,0 +1,22 @@
+//! What the compute threads tell their agent.
+
+use super::packs::Member;
+use forge_event::{JobId, LeaseId};
+use forge_kernels::host::Stop;
+
+#[derive(Debug)]
+pub(crate) enum Report {
+    /// The partial result of a shard's first `cells` cells.
+    Checkpoint {
+        lease: LeaseId,
+        cells: u64,
+        result: Vec<u8>,
+    },
+    /// A task's program has ended, and its thread is uploading what it left. `Ended` follows.
+    Uploading(LeaseId),
+    /// A task's program has ended, and what it left is ready for a pack. `Uploaded` follows.
+    Packed(Box<Member>),
+    /// The upload of a job's pack has ended, and so have its tasks.
+    Uploaded(JobId, Vec<(LeaseId, Result<Vec<u8>, Stop>)>),
+    Ended(LeaseId, Result<Vec<u8>, Stop>),
+}
