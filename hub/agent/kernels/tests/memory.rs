@@ -254,3 +254,15 @@ fn long_coordinates_and_headers_stay_within_their_reservations() {
         assert!((UNRESERVED_BYTES_MAX..=recorder.reserved.get()).contains(&peak), "used {peak} bytes");
     }
 }
+
+#[test]
+fn fuzz_corpus_is_parsed_within_its_reservations() {
+    for target in forge_fuzz::TARGETS {
+        let corpus = target.corpus();
+        assert!(!corpus.is_empty(), "{} has no corpus", target.name);
+        for (name, bytes) in corpus {
+            println!("{}/{name}", target.name);
+            assert!(target.run(&bytes) || name.starts_with("finding-"), "a valid input was rejected");
+        }
+    }
+}
