@@ -1,49 +1,44 @@
 #!/usr/bin/env bash
-# Applies each patch in this directory to a copy of the repository, runs the simulator, and expects the invariant named in
-# the patch to fail. `check.sh NAME…` runs only the named patches. Each patch needs a build, which takes minutes.
+# Checks that each planted bug violates the invariant named in its patch, on a seed that passes without the bug.
+# `check.sh NAME…` checks only those bugs.
+#   SEEDS=N         how many seeds to search if the one in the patch misses (default 200)
+#   RECORD=1        writes the seeds that a search finds to the patches
+#   SIMULATOR=PATH  uses a simulator that build.sh has built
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-root=$(cd "$here/../.." && pwd)
-copy=$root/target/planted
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target} CARGO_INCREMENTAL=1 CARGO_TERM_COLOR=never
-unset RUSTFLAGS
-# Every bug needs its own build, so trade optimisation for compile time.
-export CARGO_PROFILE_RELEASE_LTO=false CARGO_PROFILE_RELEASE_CODEGEN_UNITS=256
-seeds=${SEEDS:-60}
-names=("$@")
-if [ ${#names[@]} -eq 0 ]; then
-    for patch in "$here"/*.patch; do names+=("$(basename "$patch" .patch)"); done
-fi
+simulator=${SIMULATOR:-$("$here/build.sh")} || exit 1
+[ $# -gt 0 ] || set -- "$here"/*.patch
 
-# Copy the tracked files, but keep newer ones so that cargo rebuilds whatever a previous patch touched.
-mkdir -p "$copy"
-git -C "$root" ls-files -z | tar -C "$root" --null -T - -cf - | tar -C "$copy" --keep-newer-files -xf - 2> /dev/null
-cd "$copy" || exit 1
+header() { sed -n "s/^# $1: //p" "$patch"; }
 
-missed=()
-for name in "${names[@]}"; do
-    patch=$here/$name.patch
-    invariant=$(sed -n 's/^# Caught by: //p' "$patch")
-    read -ra flags <<< "$(sed -n 's/^# Flags: //p' "$patch")"
-    began=$SECONDS
-    if ! patch -s -p1 < "$patch"; then
-        echo "FAIL $name: the patch does not apply"
-        missed+=("$name")
-        continue
-    fi
-    if cargo build --quiet --release --locked --workspace --bin simulate; then
-        # A bug can also make a simulation run indefinitely, hence the timeout.
-        found=$(timeout 300 "$CARGO_TARGET_DIR/release/simulate" --seeds "$seeds" --twice 0 --until "$invariant" \
-            "${flags[@]}" 2>&1 | grep -E -m 1 "^  $invariant at ")
+# Prints the first violation of the invariant, and its seed. A bug can make a simulation run forever, hence the timeout.
+catch() {
+    PLANTED_BUG=$name timeout "$1" "$simulator" "${@:2}" "${flags[@]}" --until "$invariant" 2> /dev/null |
+        sed -n "/^  $invariant at /,\$p" | sed '/^  REPRODUCE /q'
+}
+
+declare -A controls
+failed=()
+for name in "$@"; do
+    name=$(basename "$name" .patch)
+    patch=$here/$name.patch began=$SECONDS
+    invariant=$(header 'Caught by') || exit 1
+    read -ra flags <<< "$(header Flags)"
+    found=$(catch 300 --seed "$(header Seed)")
+    [ -n "$found" ] || found=$(catch 1200 --seeds "${SEEDS:-200}" --twice 0)
+    seed=${found##*seed=}
+    control="--seed $seed ${flags[*]}"
+    if [ -z "$found" ]; then
+        echo "FAIL $name: $invariant was not violated ($((SECONDS - began)) s)"
+        failed+=("$name")
+    elif [ -z "${controls[$control]:-}" ] && ! PLANTED_BUG='' "$simulator" --seed "$seed" "${flags[@]}" > /dev/null; then
+        echo "FAIL $name: the simulator fails without the bug on $control"
+        failed+=("$name")
     else
-        found=""
-    fi
-    patch -s -R -p1 < "$patch"
-    if [ -n "$found" ]; then
-        echo "ok $name ($((SECONDS - began)) s):$found"
-    else
-        echo "FAIL $name: $invariant did not fail on $seeds seeds ($((SECONDS - began)) s)"
-        missed+=("$name")
+        controls[$control]=passed
+        printf 'ok %s (seed %s, %s s):%.200s\n' "$name" "$seed" $((SECONDS - began)) "${found%%$'\n'*}"
+        [ -z "${RECORD:-}" ] || sed -i "s/^# Seed: .*/# Seed: $seed/" "$patch"
     fi
 done
-[ ${#missed[@]} -eq 0 ] && echo "OK ${#names[@]} bugs" || { echo "FAIL ${missed[*]}"; exit 1; }
+[ ${#failed[@]} -eq 0 ] || { echo "FAIL ${failed[*]}"; exit 1; }
+echo "OK $# bugs, ${#controls[@]} control runs"

@@ -247,7 +247,18 @@ impl Machine for ObservedMachine {
     }
 
     fn freeze(&self) -> forge_log::FrozenState {
-        self.inner.freeze()
+        let (write, world, retired) =
+            (self.inner.freeze(), self.inner.read(World::clone), self.inner.retired().clone());
+        let (node, oracle, alive) = (self.node, self.oracle.clone(), self.alive.clone());
+        Box::new(move |out| {
+            write(out)?;
+            // The node may crash right now, and restart from this snapshot.
+            if alive.load(Ordering::Relaxed) {
+                let retired = &retired.after_crash()?;
+                oracle.observe(&Observation::Projection { node, world: &world, retired, is_final: false });
+            }
+            Ok(())
+        })
     }
 
     fn export_projection(&self, out: &mut dyn std::io::Write) -> std::io::Result<()> {

@@ -1,51 +1,37 @@
-//! Checks that the patches in `simulations/planted`, which inject bugs for the simulator to find, still apply.
+//! Checks that the patches in `simulations/planted`, which inject bugs for the simulator to find, still apply together.
 
-use crate::{Violation, assert_none, tree};
-use std::fs;
-use std::path::Path;
+use crate::tree::TREE;
+use crate::{Violation, assert_none};
+use std::collections::BTreeMap;
 
-/// Returns, for each file in a patch, the lines that each hunk expects to find.
-fn expected(patch: &str) -> Vec<(String, Vec<Vec<String>>)> {
-    let mut files: Vec<(String, Vec<Vec<String>>)> = Vec::new();
-    for line in patch.lines() {
-        if let Some(path) = line.strip_prefix("--- a/") {
-            files.push((path.to_owned(), Vec::new()));
-        } else if let Some((_, hunks)) = files.last_mut() {
-            match (line.as_bytes().first(), hunks.last_mut()) {
-                (Some(b'@'), _) => hunks.push(Vec::new()),
-                (Some(b' ' | b'-'), Some(hunk)) if !line.starts_with("---") => hunk.push(line[1..].to_owned()),
-                _ => {}
-            }
-        }
-    }
-    files
+/// Returns the lines of a hunk before it is applied, for the sign `-`, or afterwards, for `+`.
+fn side(hunk: &str, sign: char) -> String {
+    let lines = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', sign]));
+    lines.flat_map(|line| ["\n", line]).chain(["\n"]).collect()
 }
 
 #[test]
 fn every_planted_bug_applies() {
-    let dir = tree::root().join("simulations/planted");
-    let mut violations = Vec::new();
-    for entry in fs::read_dir(&dir).expect("list patches").map(|e| e.expect("read directory entry")) {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.ends_with(".patch") {
-            continue;
+    let (mut patched, mut violations) = (BTreeMap::new(), Vec::new());
+    for patch in &TREE.files {
+        let name = patch.path.strip_prefix("simulations/planted/").and_then(|name| name.strip_suffix(".patch"));
+        let Some(name) = name else { continue };
+        for wanted in ["# Caught by: ", "# Seed: ", &format!("planted::is(\"{name}\")")] {
+            if !patch.text.contains(wanted) {
+                violations.push(Violation::of(&patch.path, format!("`{wanted}` is missing")));
+            }
         }
-        let patch = fs::read_to_string(entry.path()).expect("read patch");
-        let files = expected(&patch);
-        if files.iter().all(|(_, hunks)| hunks.is_empty()) {
-            violations.push(Violation::of(&name, "the patch is empty"));
-        }
-        for (path, hunks) in files {
-            let source = fs::read_to_string(tree::root().join(Path::new(&path))).unwrap_or_default();
-            let source: Vec<&str> = source.lines().collect();
-            for hunk in hunks {
-                let fits = source.windows(hunk.len().max(1)).any(|lines| lines.iter().zip(&hunk).all(|(a, b)| a == b));
-                if !fits {
-                    violations
-                        .push(Violation::of(&name, format!("hunk does not apply to {path}: {}", hunk.join(" / "))));
+        for (path, hunks) in patch.text.split("\n--- a/").skip(1).filter_map(|file| file.split_once('\n')) {
+            let text = patched.entry(path).or_insert_with(|| TREE.file(path).map_or("", |file| &file.text).to_owned());
+            for hunk in hunks.split("\n@@").skip(1) {
+                let before = side(hunk, '-');
+                if text.matches(&before).count() != 1 {
+                    violations.push(Violation::of(&patch.path, format!("expected exactly once in {path}:{before}")));
                 }
+                *text = text.replace(&before, &side(hunk, '+'));
             }
         }
     }
+    assert!(!patched.is_empty(), "no patches were found");
     assert_none(violations);
 }

@@ -121,5 +121,7 @@ fn run_simulation(arguments: &Arguments) -> Corpus {
             corpus.compare(report, again);
         }
     }
+    // The summary shows only the first failures.
+    corpus.failures.sort_by_key(|(_, failure)| Some(failure.invariant) != arguments.until.as_deref());
     corpus
 }

@@ -1,6 +1,7 @@
 //! After every event, providers have earned no more from a project's jobs than that project has paid.
 //!
-//! Both amounts are computed from events. After every batch, their difference must be what the ledger says the hub has.
+//! Both amounts are computed from events. After every batch, their difference must be what the ledger says the hub has,
+//! and must cover the project's verification budget, which providers can still earn.
 
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
@@ -27,6 +28,13 @@ impl Invariant for EarningsWithinPayments {
             }
         }
         outcome?;
+        for (project, paid) in &payments.paid_by_project {
+            let left = paid - payments.earned.get(project).copied().unwrap_or(0);
+            let budget = world.ledger.verification_budget(*project).0.cast_signed();
+            ensure(budget <= left, || {
+                format!("{project} has a verification budget of {budget}, but only {left} is left")
+            })?;
+        }
         let expected = payments.paid_by_project.values().sum::<i128>() - payments.earned.values().sum::<i128>();
         let accounts = [Account::HubFee, Account::HubRounding, Account::HubVerification];
         let kept: i128 = accounts.into_iter().map(|account| world.ledger.balance(account)).sum();

@@ -1,7 +1,7 @@
 //! Every node's projection of retired jobs has exactly the jobs that retired and were not deleted, as they ended.
 //!
 //! It is read after every restart and every installed snapshot, at intervals, and at the end. It may be ahead of the
-//! node's state, but never behind it.
+//! node's state, but never behind it. Nor may the part that would survive a crash be behind a snapshot.
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{End, Lifecycle, Lifecycles};
