@@ -1,6 +1,5 @@
 //! `forge log prune`: exports the oldest part of the log, verifies the export, and only then has the hub delete it.
 
-use super::export::export;
 use crate::arguments::time::time;
 use crate::local::offline;
 use crate::session::Session;
@@ -94,7 +93,7 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let file = dir.join(format!("{cluster}-{first:016}-{last:016}.forge"));
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     // Without `from`, the export begins with the snapshot that it can be verified from.
-    export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
+    super::export::export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
     forge_log::files::sync_folder(dir).with_context(|| format!("syncing {}", dir.display()))?;
     let checked = file.clone();
     let report = tokio::task::spawn_blocking(move || offline::check(&checked, None));
