@@ -43,6 +43,7 @@ def keyboard(page, hub):
     """Logs in, finds a job, cancels it and submits another, using only the keyboard."""
     hub.submit("by-keyboard", "null", SLOW)
     page.goto(hub.urls[0])
+    expect(page.get_by_label("API key")).to_be_focused()
     page.keyboard.type(hub.client_key)
     page.keyboard.press("Enter")
     expect(page.get_by_role("navigation", name="Main")).to_be_visible()
