@@ -57,12 +57,9 @@ pub struct AgentEnrolled {
 pub struct AgentKeyReplaced {
     pub agent: AgentId,
     /// The key being replaced.
-    #[serde(deserialize_with = "crate::digest::raw")]
     pub replaces: [u8; 32],
-    #[serde(deserialize_with = "crate::digest::raw")]
     pub public_key: [u8; 32],
     /// Ed25519 signature of [`crate::signing::key_message`] by the old key, in two halves.
-    #[serde(deserialize_with = "crate::digest::raw_halves")]
     pub signature: [[u8; 32]; 2],
 }
 

@@ -44,7 +44,6 @@ pub struct EventBatch {
     /// Log time, which never decreases.
     pub at: Timestamp,
     /// Randomness from the leader, used to draw spot checks.
-    #[serde(deserialize_with = "crate::digest::raw")]
     pub salt: [u8; 32],
     pub rules_version: RulesVersion,
     pub facts: Vec<Fact>,

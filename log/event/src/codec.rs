@@ -1,10 +1,8 @@
 //! Framing and batch encoding. The byte layout is specified in `README.md`.
 
-use crate::batch::{EventBatch, Fact};
-use crate::digest::Digest;
+use crate::batch::EventBatch;
 use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
-use crate::read::Decoder;
 use alloc::vec::Vec;
 use core::ops::Range;
 
@@ -12,8 +10,6 @@ use core::ops::Range;
 pub const BATCH_VERSION: u8 = 5;
 /// Size of the frame header that precedes the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
-/// Caps preallocation while decoding, because the encoded count is untrusted.
-const PREALLOCATED_EVENTS_MAX: usize = 128;
 
 /// The data is intact, but was written in a format version that this build does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -117,18 +113,26 @@ pub fn encode_batch(batch: &EventBatch) -> Vec<u8> {
 /// Like [`encode_batch`], or if `events` ends early.
 pub fn assemble_batch<'a>(batch: &EventBatch, mut events: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     assert!(lists_are_separate(batch), "facts and decisions must be in separate lists");
-    let mut event = || events.next().expect("one encoding per event");
-    let mut payload = Vec::new();
+    let copy = |_: &Event, bytes: &mut Vec<u8>| bytes.extend_from_slice(events.next().expect("one encoding per event"));
+    frame(BATCH_VERSION, &write_payload(batch, Vec::new(), copy))
+}
+
+/// Appends a batch to `payload`, leaving its events to `write_event`.
+fn write_payload(
+    batch: &EventBatch,
+    mut payload: Vec<u8>,
+    mut write_event: impl FnMut(&Event, &mut Vec<u8>),
+) -> Vec<u8> {
     append(&(batch.expected, batch.at, batch.salt, batch.rules_version, batch.facts.len()), &mut payload);
     for fact in &batch.facts {
         append(&fact.origin, &mut payload);
-        payload.extend_from_slice(event());
+        write_event(&fact.event, &mut payload);
     }
     append(&batch.decisions.len(), &mut payload);
-    for _ in &batch.decisions {
-        payload.extend_from_slice(event());
+    for decision in &batch.decisions {
+        write_event(decision, &mut payload);
     }
-    frame(BATCH_VERSION, &payload)
+    payload
 }
 
 /// The byte range of each event in a batch's payload, facts first.
@@ -164,34 +168,20 @@ pub fn decode_with_spans(bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize)
 /// Decodes a batch from the payload of its frame.
 pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
     UnsupportedFormat::check(version, BATCH_VERSION).map_err(DecodeError::Format)?;
-    let mut reading = Decoder::new(payload);
-    let (expected, at, Digest(salt), rules_version) = reading.value()?;
-    let mut spans = Vec::with_capacity(PREALLOCATED_EVENTS_MAX);
-    let mut event = |reading: &mut Decoder<'_>, category: Category| {
-        let start = payload.len() - reading.left();
-        let event: Event = reading.value()?;
-        spans.push(start..payload.len() - reading.left());
-        match event.category() == category {
-            true if event.is_canonical() => Ok(event),
-            true => Err(DecodeError::NotCanonical),
-            false => Err(DecodeError::WrongList),
-        }
-    };
-    let count = reading.count()?;
-    let mut facts = Vec::with_capacity(count.min(PREALLOCATED_EVENTS_MAX));
-    for _ in 0..count {
-        let origin = reading.value()?;
-        facts.push(Fact { origin, event: event(&mut reading, Category::Fact)? });
+    let Ok((batch, [])) = postcard::take_from_bytes::<EventBatch>(payload) else { return Err(DecodeError::Malformed) };
+    if !lists_are_separate(&batch) {
+        return Err(DecodeError::WrongList);
     }
-    let count = reading.count()?;
-    let mut decisions = Vec::with_capacity(count.min(PREALLOCATED_EVENTS_MAX));
-    for _ in 0..count {
-        decisions.push(event(&mut reading, Category::Decision)?);
-    }
-    match reading.left() {
-        0 => Ok((EventBatch { expected, at, salt, rules_version, facts, decisions }, EventSpans(spans))),
-        _ => Err(DecodeError::Malformed),
-    }
+    // postcard accepts overlong integers, so only encoding the batch again shows that these bytes are its one encoding.
+    let mut spans = Vec::with_capacity(batch.facts.len() + batch.decisions.len());
+    let mut is_canonical = true;
+    let encoded = write_payload(&batch, Vec::with_capacity(payload.len()), |event, bytes| {
+        is_canonical &= event.is_canonical();
+        let start = bytes.len();
+        append(event, bytes);
+        spans.push(start..bytes.len());
+    });
+    if is_canonical && encoded == payload { Ok((batch, EventSpans(spans))) } else { Err(DecodeError::NotCanonical) }
 }
 
 fn lists_are_separate(batch: &EventBatch) -> bool {

@@ -4,14 +4,11 @@ use alloc::string::String;
 use core::fmt;
 use core::str::FromStr;
 use serde::Deserialize;
-use serde::de::{self, Deserializer, Visitor};
+use serde::de::{self, Deserializer};
 
 /// A BLAKE3 digest. Displayed and serialized to JSON as `blake3:<64 lowercase hex digits>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Digest(pub [u8; 32]);
-
-/// The decoder in `read.rs` recognises digests by this name and copies their 32 bytes in one step.
-pub(crate) const NAME: &str = "Digest";
 
 impl Digest {
     /// Hashes `bytes`.
@@ -59,34 +56,8 @@ impl<'de> Deserialize<'de> for Digest {
         if deserializer.is_human_readable() {
             return String::deserialize(deserializer)?.parse().map_err(de::Error::custom);
         }
-        struct Raw;
-        impl<'de> Visitor<'de> for Raw {
-            type Value = Digest;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("32 bytes")
-            }
-
-            fn visit_borrowed_bytes<E: de::Error>(self, bytes: &'de [u8]) -> Result<Digest, E> {
-                bytes.try_into().map(Digest).map_err(|_| E::invalid_length(bytes.len(), &self))
-            }
-
-            fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<Digest, D::Error> {
-                Deserialize::deserialize(deserializer).map(Digest)
-            }
-        }
-        deserializer.deserialize_newtype_struct(NAME, Raw)
+        Deserialize::deserialize(deserializer).map(Digest)
     }
-}
-
-/// Deserializes any 32-byte array through the fast path for digests.
-pub(crate) fn raw<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 32], D::Error> {
-    Digest::deserialize(deserializer).map(|digest| digest.0)
-}
-
-/// Deserializes a 64-byte signature as two halves.
-pub(crate) fn raw_halves<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[[u8; 32]; 2], D::Error> {
-    <[Digest; 2]>::deserialize(deserializer).map(|halves| halves.map(|half| half.0))
 }
 
 impl fmt::Display for Digest {

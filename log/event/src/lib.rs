@@ -40,7 +40,6 @@ mod jobs;
 mod json;
 mod ledger;
 pub mod limits;
-mod read;
 mod resources;
 mod results;
 pub mod runs;

@@ -81,10 +81,8 @@ pub struct ResultRejected {
 pub struct ResultsSigned {
     pub agent: AgentId,
     pub upto: u64,
-    #[serde(deserialize_with = "crate::digest::raw")]
     pub head: [u8; 32],
     /// Ed25519 signature of [`crate::signing::message`], in two halves.
-    #[serde(deserialize_with = "crate::digest::raw_halves")]
     pub signature: [[u8; 32]; 2],
 }
 

@@ -208,7 +208,6 @@ pub struct CheckpointReceived {
     pub inline: Vec<u8>,
     pub checks: Checks,
     /// Ed25519 signature of [`crate::signing::checkpoint_message`], in two halves.
-    #[serde(deserialize_with = "crate::digest::raw_halves")]
     pub signature: [[u8; 32]; 2],
 }
 
