@@ -28,7 +28,7 @@ pub mod export;
 pub mod genesis;
 pub mod jobs;
 pub mod ledger;
-mod random;
+pub mod random;
 pub mod rejection;
 pub mod replay;
 pub mod rules;

@@ -86,10 +86,7 @@ pub fn leading(
 
 /// Returns a number between −1 and 1, by SplitMix64.
 fn noise(index: u64) -> f64 {
-    let mut bits = (index + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (bits ^ (bits >> 31)) as i64 as f64 / i64::MAX as f64
+    forge_projections::random::split_mix(0, index) as i64 as f64 / i64::MAX as f64
 }
 
 #[cfg(test)]

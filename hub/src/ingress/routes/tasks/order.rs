@@ -125,9 +125,7 @@ impl Column {
 /// Returns a task's position in a fixed pseudorandom order (SplitMix64). Unlike every nth task, the first ones in this
 /// order cannot fall into step with an axis of the grid.
 fn shuffled(task: ShardIndex) -> u64 {
-    let mix = |bits: u64, shift: u32, factor: u64| (bits ^ (bits >> shift)).wrapping_mul(factor);
-    let state = (u64::from(task) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    mix(mix(mix(state, 30, 0xbf58_476d_1ce4_e5b9), 27, 0x94d0_49bb_1331_11eb), 31, 1)
+    forge_projections::random::split_mix(0, task.into())
 }
 
 fn cause(entry: &Entry) -> Option<Cause> {
