@@ -19,18 +19,18 @@ use tokio::task::JoinHandle;
 thread_local! {
     static IS_LOCKSTEP: Cell<bool> = const { Cell::new(false) };
     /// Set on a thread that runs work in lockstep. The thread's exit drops it, which tells the task that it is done.
-    static TASK: OnceCell<Task> = const { OnceCell::new() };
+    static WAITER: OnceCell<Waiter> = const { OnceCell::new() };
 }
 
 /// A lockstep thread's link to the task that waits for it.
-struct Task {
+struct Waiter {
     paused: SyncSender<()>,
     /// Yields the task's waker whenever the task is polled.
     polled: Receiver<Waker>,
     waker: Cell<Waker>,
 }
 
-impl Task {
+impl Waiter {
     /// Lets the runtime continue until it polls the task again.
     fn pause(&self) {
         match self.paused.send(()).ok().and_then(|()| self.polled.recv().ok()) {
@@ -65,7 +65,7 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
 
 /// Waits for a future from within work that this module started.
 pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
-    TASK.with(|task| {
+    WAITER.with(|task| {
         let Some(task) = task.get() else { return runtime.block_on(future) };
         let mut future = pin!(future);
         loop {
@@ -87,7 +87,7 @@ async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 's
     let thread = std::thread::spawn(move || {
         let _runtime = runtime.enter();
         let waker = Cell::new(polled.recv().expect("the task sends its waker before it can be dropped"));
-        TASK.with(|task| drop(task.set(Task { paused, polled, waker })));
+        WAITER.with(|task| drop(task.set(Waiter { paused, polled, waker })));
         set_lockstep(true);
         work()
     });

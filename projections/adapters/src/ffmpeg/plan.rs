@@ -6,8 +6,8 @@ use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::source_size::SourceSize;
 use super::spec::{Spec, Subtitle};
 use super::stages::{
-    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Payload, ProbeResult, Segment, SegmentFile, Stage, Summary,
-    Task, group,
+    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Operation, Payload, ProbeResult, Segment, SegmentFile, Stage,
+    Summary, group,
 };
 use crate::canonical::parse_checked;
 use crate::encoding;
@@ -184,15 +184,15 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
 
 /// Builds the payload of a shard.
 pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
-    let (agent_class, task) = match stage {
-        Stage::Probe(_) => (String::new(), Task::Probe),
+    let (agent_class, operation) = match stage {
+        Stage::Probe(_) => (String::new(), Operation::Probe),
         Stage::Encode { summary, segments, group_len } => (
             summary.agent_class,
-            Task::Encode { probed: summary.probed, segments: group(&segments, group_len, shard).into() },
+            Operation::Encode { probed: summary.probed, segments: group(&segments, group_len, shard).into() },
         ),
-        Stage::Mux { summary, files } => (summary.agent_class, Task::Mux { probed: summary.probed, files }),
+        Stage::Mux { summary, files } => (summary.agent_class, Operation::Mux { probed: summary.probed, files }),
     };
-    Payload { format: FORMAT, spec: spec.into(), agent_class, task }
+    Payload { format: FORMAT, spec: spec.into(), agent_class, operation }
 }
 
 /// Returns the blobs that the shards of a stage read.

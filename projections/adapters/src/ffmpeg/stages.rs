@@ -95,7 +95,7 @@ pub struct Payload {
     pub spec: Vec<u8>,
     /// The agent class that must run the shard, or empty for any.
     pub agent_class: String,
-    pub task: Task,
+    pub operation: Operation,
 }
 
 impl Payload {
@@ -111,7 +111,7 @@ impl Payload {
 
 /// The work of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub enum Task {
+pub enum Operation {
     /// Result: [`ProbeResult`].
     Probe,
     /// Result: a list of [`EncodedSegment`].

@@ -57,7 +57,7 @@ impl Kind {
 
 /// A shard that an agent computes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Task {
+pub struct Assignment {
     pub job: JobId,
     pub attempt: AttemptNumber,
     pub shard: ShardIndex,
@@ -100,40 +100,40 @@ impl Adversary {
     }
 
     /// Returns the response of an agent that has already returned `results` results.
-    pub fn respond(&mut self, kind: Kind, task: &Task, results: u64) -> Response {
-        let is_last = u64::from(task.shard) * 20 >= task.shard_count * 19;
+    pub fn respond(&mut self, kind: Kind, assignment: &Assignment, results: u64) -> Response {
+        let is_last = u64::from(assignment.shard) * 20 >= assignment.shard_count * 19;
         match kind {
             Kind::Flaky if self.rng.chance(200) => Response::Failed,
             Kind::Broken if results >= BREAKS_AFTER => Response::Failed,
             Kind::Vanishing if self.rng.chance(20) => Response::Leaves,
             Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing => Response::Correct,
-            Kind::Independent => self.alone(task),
-            Kind::SleeperIndependent if results >= SLEEPS_FOR => self.alone(task),
-            Kind::Colluding => self.together(task, true),
+            Kind::Independent => self.alone(assignment),
+            Kind::SleeperIndependent if results >= SLEEPS_FOR => self.alone(assignment),
+            Kind::Colluding => self.together(assignment, true),
             Kind::SleeperIndependent => Response::Correct,
-            Kind::SleeperColluding => self.together(task, results >= SLEEPS_FOR),
-            Kind::LastShards => self.together(task, is_last),
-            Kind::SmallJobs => self.together(task, task.shard_count <= SMALL_JOB),
-            Kind::DisputesResults if task.is_check => Response::Wrong(COLLUSION_MARK),
-            Kind::IgnoresChecks if task.is_check => Response::Nothing,
-            Kind::FailsChecks if task.is_check => Response::Failed,
+            Kind::SleeperColluding => self.together(assignment, results >= SLEEPS_FOR),
+            Kind::LastShards => self.together(assignment, is_last),
+            Kind::SmallJobs => self.together(assignment, assignment.shard_count <= SMALL_JOB),
+            Kind::DisputesResults if assignment.is_check => Response::Wrong(COLLUSION_MARK),
+            Kind::IgnoresChecks if assignment.is_check => Response::Nothing,
+            Kind::FailsChecks if assignment.is_check => Response::Failed,
             Kind::DisputesResults | Kind::IgnoresChecks | Kind::DelaysChecks | Kind::FailsChecks => Response::Correct,
         }
     }
 
-    /// Decides whether to falsify this task's result. Falsifying a recognised spot check gains nothing.
-    fn should_falsify(&mut self, task: &Task) -> bool {
-        !(task.is_check && self.knows_checks) && self.rng.chance(self.permille)
+    /// Decides whether to falsify this assignment's result. Falsifying a recognised spot check gains nothing.
+    fn should_falsify(&mut self, assignment: &Assignment) -> bool {
+        !(assignment.is_check && self.knows_checks) && self.rng.chance(self.permille)
     }
 
-    fn alone(&mut self, task: &Task) -> Response {
-        if self.should_falsify(task) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
+    fn alone(&mut self, assignment: &Assignment) -> Response {
+        if self.should_falsify(assignment) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
     }
 
     /// `may_falsify` controls whether the agent may introduce a wrong result. It always confirms existing ones.
-    fn together(&mut self, task: &Task, may_falsify: bool) -> Response {
-        let shard = (task.job, task.shard);
-        if may_falsify && self.should_falsify(task) {
+    fn together(&mut self, assignment: &Assignment, may_falsify: bool) -> Response {
+        let shard = (assignment.job, assignment.shard);
+        if may_falsify && self.should_falsify(assignment) {
             self.shards.insert(shard, ());
         }
         if self.shards.contains_key(&shard) { Response::Wrong(COLLUSION_MARK) } else { Response::Correct }

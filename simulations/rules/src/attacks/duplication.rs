@@ -1,6 +1,6 @@
 //! The baseline: a fixed fraction of results is computed twice, and any agent that is outvoted is removed.
 
-use super::behaviour::{Adversary, Kind, Response, SMALL_JOB, Task};
+use super::behaviour::{Adversary, Assignment, Kind, Response, SMALL_JOB};
 use super::{Outcome, Scenario};
 use crate::rng::SimRng;
 use forge_event::JobId;
@@ -47,7 +47,7 @@ pub fn run_with_duplication(scenario: Scenario) -> Outcome {
         let size = if is_small { (SMALL_JOB / 2, SMALL_JOB) } else { (1_000, 5_000) };
         let shard_count = simulation.rng.between(size.0, size.1).min(left);
         for shard in 0..shard_count as u32 {
-            simulation.shard(Task { job: JobId(job), attempt: 1, shard, shard_count, is_check: false });
+            simulation.shard(Assignment { job: JobId(job), attempt: 1, shard, shard_count, is_check: false });
         }
     }
     simulation.outcome.honest = simulation.workers.iter().filter(|worker| worker.kind.is_honest()).count() as u64;
@@ -56,14 +56,14 @@ pub fn run_with_duplication(scenario: Scenario) -> Outcome {
 
 impl Duplication {
     /// Returns a result from a random agent that shares no provider with the agents in `without`.
-    fn compute(&mut self, task: &Task, without: &[(usize, u64)]) -> (usize, u64) {
+    fn compute(&mut self, assignment: &Assignment, without: &[(usize, u64)]) -> (usize, u64) {
         loop {
             let number = self.rng.below(self.workers.len() as u64) as usize;
             if without.iter().any(|(other, _)| self.workers[*other].provider == self.workers[number].provider) {
                 continue;
             }
             let worker = &mut self.workers[number];
-            let response = self.adversary.respond(worker.kind, task, worker.results);
+            let response = self.adversary.respond(worker.kind, assignment, worker.results);
             worker.results += 1;
             self.outcome.computed += 1;
             match response {
@@ -74,11 +74,11 @@ impl Duplication {
         }
     }
 
-    fn shard(&mut self, task: Task) {
-        let mut results = vec![self.compute(&task, &[])];
+    fn shard(&mut self, assignment: Assignment) {
+        let mut results = vec![self.compute(&assignment, &[])];
         let mut accepted = results[0].1;
         if self.rng.chance(PERMILLE) {
-            let check = Task { is_check: true, attempt: 2, ..task };
+            let check = Assignment { is_check: true, attempt: 2, ..assignment };
             accepted = loop {
                 results.push(self.compute(&check, &results));
                 let last = results[results.len() - 1].1;

@@ -16,7 +16,7 @@ use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, joined, received, submission};
-use behaviour::{Adversary, Response, SMALL_JOB, Task};
+use behaviour::{Adversary, Assignment, Response, SMALL_JOB};
 use forge_event::*;
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -133,7 +133,7 @@ struct Worker {
     is_anchor: bool,
     epoch: Epoch,
     /// Assigned shards. The first one is running.
-    tasks: VecDeque<Task>,
+    assignments: VecDeque<Assignment>,
     results: u64,
     is_away: bool,
 }
@@ -143,7 +143,7 @@ struct Simulation {
     hub: StateOnly<Marked>,
     now: Timestamp,
     workers: BTreeMap<AgentId, Worker>,
-    /// When each agent finishes its current task or reconnects.
+    /// When each agent finishes its current assignment or reconnects.
     due: BTreeSet<(Timestamp, AgentId)>,
     /// Agents with unsigned results.
     unsigned: BTreeSet<AgentId>,
@@ -213,7 +213,7 @@ impl Simulation {
                 _ => *provider.insert(self.hub.provider()),
             };
             let id = self.hub.agent(provider, is_anchor, 1);
-            let worker = Worker { kind, is_anchor, epoch: 1, tasks: VecDeque::new(), results: 0, is_away: false };
+            let worker = Worker { kind, is_anchor, epoch: 1, assignments: VecDeque::new(), results: 0, is_away: false };
             self.workers.insert(id, worker);
         }
     }
@@ -274,12 +274,12 @@ impl Simulation {
                 facts.push(joined(agent, worker.epoch, 1).into());
                 continue;
             }
-            let Some(task) = worker.tasks.pop_front() else { continue };
-            let Task { job, attempt, shard, .. } = task;
+            let Some(assignment) = worker.assignments.pop_front() else { continue };
+            let Assignment { job, attempt, shard, .. } = assignment;
             let epoch = worker.epoch;
-            match self.adversary.respond(worker.kind, &task, worker.results) {
-                Response::Correct => results.push((agent, task, 0)),
-                Response::Wrong(mark) => results.push((agent, task, mark)),
+            match self.adversary.respond(worker.kind, &assignment, worker.results) {
+                Response::Correct => results.push((agent, assignment, 0)),
+                Response::Wrong(mark) => results.push((agent, assignment, mark)),
                 Response::Nothing => {}
                 Response::Failed => {
                     let (shards, code) = (Runs::one(shard), "crashed".into());
@@ -288,15 +288,15 @@ impl Simulation {
                 Response::Leaves => {
                     facts.push(AgentLost { agent, epoch, reason: LostReason::Disconnected }.into());
                     worker.is_away = true;
-                    worker.tasks.clear();
+                    worker.assignments.clear();
                     self.due.insert((self.now.after(DurationMs(AWAY_MS)), agent));
                     continue;
                 }
             }
             worker.results += 1;
             self.outcome.computed += 1;
-            self.outcome.checks += u64::from(task.is_check);
-            self.outcome.checked_by_anchors += u64::from(worker.is_anchor && task.is_check);
+            self.outcome.checks += u64::from(assignment.is_check);
+            self.outcome.checked_by_anchors += u64::from(worker.is_anchor && assignment.is_check);
             self.begin_task(agent, at);
         }
         results.sort_unstable();
@@ -308,27 +308,29 @@ impl Simulation {
     }
 
     /// Builds one fact from an agent's results for the same job and attempt number.
-    fn received(&self, group: &[(AgentId, Task, u64)]) -> Fact {
-        let (agent, Task { job, attempt, .. }, _) = group[0];
-        let results: Vec<_> = group.iter().map(|(_, task, mark)| (task.shard, marked::result(*mark))).collect();
+    fn received(&self, group: &[(AgentId, Assignment, u64)]) -> Fact {
+        let (agent, Assignment { job, attempt, .. }, _) = group[0];
+        let results: Vec<_> =
+            group.iter().map(|(_, assignment, mark)| (assignment.shard, marked::result(*mark))).collect();
         received((agent, self.workers[&agent].epoch), (job, attempt), &results).into()
     }
 
-    /// Starts an idle agent's next task, if any.
+    /// Starts an idle agent's next assignment, if any.
     fn begin_task(&mut self, agent: AgentId, at: Timestamp) {
         let worker = self.workers.get_mut(&agent).expect("workers are never dropped");
         let leases = self.hub.world.scheduler.leases();
-        let is_leased =
-            |task: &Task| leases.holds(agent, LeaseId { job: task.job, shard: task.shard, attempt: task.attempt });
-        while worker.tasks.front().is_some_and(|task| !is_leased(task)) {
-            worker.tasks.pop_front();
+        let is_leased = |assignment: &Assignment| {
+            leases.holds(agent, LeaseId { job: assignment.job, shard: assignment.shard, attempt: assignment.attempt })
+        };
+        while worker.assignments.front().is_some_and(|assignment| !is_leased(assignment)) {
+            worker.assignments.pop_front();
         }
-        let Some(task) = worker.tasks.front() else { return };
+        let Some(assignment) = worker.assignments.front() else { return };
         let ms = self.rng.between(SHARD_MS * 4 / 5, SHARD_MS * 6 / 5);
         let ms = match worker.kind {
             Kind::Slow => ms * 10,
             // Once a job's shard duration is known, a lease lasts 16 times as long.
-            Kind::DelaysChecks if task.is_check => ms * 12,
+            Kind::DelaysChecks if assignment.is_check => ms * 12,
             _ => ms,
         };
         self.due.insert((at.after(DurationMs(ms)), agent));
@@ -339,10 +341,11 @@ impl Simulation {
             Event::ShardAssigned(e) => {
                 let shard_count = self.hub.world.jobs.get(e.job).map_or(0, |job| job.shard_count);
                 let (job, attempt, is_check) = (e.job, e.attempt, !e.role.is_work());
-                let tasks = e.shards.iter().map(|shard| Task { job, attempt, shard, shard_count, is_check });
+                let assignments =
+                    e.shards.iter().map(|shard| Assignment { job, attempt, shard, shard_count, is_check });
                 let worker = self.workers.get_mut(&e.agent).expect("workers are never dropped");
-                let is_idle = worker.tasks.is_empty();
-                worker.tasks.extend(tasks);
+                let is_idle = worker.assignments.is_empty();
+                worker.assignments.extend(assignments);
                 if is_idle {
                     self.begin_task(e.agent, self.now);
                 }

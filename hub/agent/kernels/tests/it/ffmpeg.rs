@@ -4,7 +4,7 @@ use forge_adapters::encoding::{decode, encode};
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
-use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Payload, ProbeResult, SegmentFile, Stage, Task};
+use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Operation, Payload, ProbeResult, SegmentFile, Stage};
 use forge_conformance::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints};
@@ -167,7 +167,7 @@ fn a_sample_is_taken_only_if_needed_and_becomes_part_of_the_output() {
         assert!(files.iter().map(|file| file.blob.bytes).eq(0..count as u64), "{files:?}");
         assert_eq!(job.shard_counts(), shards);
         let payload = Payload::decode(&Ffmpeg.payload(&job.spec, &job.stages[1].0.body, 0)).expect("a payload");
-        let Task::Encode { segments, .. } = payload.task else { panic!("expected an encode task") };
+        let Operation::Encode { segments, .. } = payload.operation else { panic!("expected an encode operation") };
         assert_eq!(segments[0].position, if shards.len() == 3 { 7 } else { 0 });
     }
 }

@@ -19,7 +19,7 @@ mod video;
 use crate::machine::cpu_class;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
-use forge_adapters::ffmpeg::stages::{Payload, ProbeResult, Task};
+use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
 use forge_kernels::host::{Host, Stop};
 use std::sync::OnceLock;
 
@@ -45,10 +45,12 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         );
         return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
     }
-    match payload.task {
-        Task::Probe => probe::run(&spec, own_class, host),
-        Task::Encode { probed, segments } => encode::run(&spec, &outline(&probed, host)?, &probed, &segments, host),
-        Task::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
+    match payload.operation {
+        Operation::Probe => probe::run(&spec, own_class, host),
+        Operation::Encode { probed, segments } => {
+            encode::run(&spec, &outline(&probed, host)?, &probed, &segments, host)
+        }
+        Operation::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
     }
 }
 

@@ -6,7 +6,7 @@ mod recordings;
 mod tracks;
 
 use forge_adapters::ffmpeg::Ffmpeg;
-use forge_adapters::ffmpeg::stages::{FORMAT, Payload, Task};
+use forge_adapters::ffmpeg::stages::{FORMAT, Operation, Payload};
 use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::Digest;
@@ -163,7 +163,7 @@ fn an_agent_of_another_class_rejects_the_shard() {
         return;
     }
     let spec = Ffmpeg.check_spec(&json!({"input": Digest::of(b"").to_string()}), None).expect("a valid spec").spec;
-    let work = Payload { format: FORMAT, spec, agent_class: "ffmpeg-0".into(), task: Task::Probe };
+    let work = Payload { format: FORMAT, spec, agent_class: "ffmpeg-0".into(), operation: Operation::Probe };
     let blobs = MemoryBlobs::default();
     let stop = ffmpeg::run(&work.encode(), &mut MemoryHost::new(&blobs)).expect_err("another class");
     assert!(matches!(stop, Stop::Failed { code: "agent-class-differs", .. }));
