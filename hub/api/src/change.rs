@@ -1,16 +1,14 @@
 //! The bodies of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
-use crate::dependency::{self, DependencyRequest};
-use crate::fields::formats::{self, line, valid, valid_duration};
-use crate::fields::{self, Request, request};
-use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, request_of};
+use crate::fields::{self, Request, formats, request};
+use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
+use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::Faults;
-use forge_adapters::fields::Type;
+use forge_adapters::fields::{Field, Presence, Type, optional};
 use forge_event::*;
 use forge_projections::FieldFault;
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
 /// The label that links a retry to the failed or cancelled job it repeats.
 pub const RETRY_OF: &str = "retry-of";
@@ -28,73 +26,49 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     (fits && is_id(trace) && is_id(span) && is_hex(flags)).then_some((trace, span))
 }
 
-request! {
-    /// Changes to a job, as a JSON merge patch: omitted fields are unchanged, and null restores the default.
-    pub struct ChangeRequest {
-        /// Display name.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        name: Option<Option<String>> = optional(line("nightly")),
-        /// Labels to set. A null value removes the label; labels that are not listed are unchanged.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        labels: Option<Option<BTreeMap<String, Option<String>>>> = optional(formats::labels(true)),
-        /// Each step doubles the job's share of the project's agents. Takes effect immediately.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        priority: Option<Option<u8>> = optional(Type::Integer(0..=9)),
-        /// Limits on cost, time and retries.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        limits: Option<Option<LimitsChangeRequest>> = optional(LimitsRequest::describe()),
-    }
+/// A merge patch of the settings of an active job.
+#[derive(Debug, Deserialize)]
+pub struct ChangeRequest(Map<String, Value>);
+
+request!(
+    @impl ChangeRequest,
+    "Changes to a job, as a JSON merge patch: omitted fields are unchanged, and null restores the default.",
+    patch(settings(&[]))
+);
+
+/// A merge patch of the request that submitted a job. Fields of its spec are at the top level.
+#[derive(Debug, Deserialize)]
+pub struct RetryRequest(Map<String, Value>);
+
+request!(
+    @impl RetryRequest,
+    "What a retry does differently from the original, as a JSON merge patch: omitted fields are unchanged, a list is \
+     replaced as a whole, and null restores the default. The options of tasks apply only to a job that has tasks.",
+    patch(settings(&["requirements", "after"]).chain(task_fields()))
+);
+
+/// Returns the fields of a submission that can change while the job is active, and those named in `others`.
+fn settings(others: &[&str]) -> impl Iterator<Item = Field> {
+    let names = ["name", "labels", "priority", "limits"].iter().chain(others);
+    let fields = JobRequest::fields();
+    names.filter_map(move |name| fields.iter().find(|field| field.name == *name).cloned())
 }
 
-request! {
-    /// What a retry does differently from the original, as a JSON merge patch: omitted fields are unchanged, and null
-    /// restores the default.
-    pub struct RetryRequest {
-        /// Display name.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        name: Option<Option<String>> = optional(line("nightly")),
-        /// Labels to set. A null value removes the label; labels that are not listed are unchanged.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        labels: Option<Option<BTreeMap<String, Option<String>>>> = optional(formats::labels(true)),
-        /// Each step doubles the job's share of the project's agents.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        priority: Option<Option<u8>> = optional(Type::Integer(0..=9)),
-        /// Limits on cost, time and retries.
-        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        limits: Option<Option<LimitsChangeRequest>> = optional(LimitsRequest::describe()),
-        /// The requirements to change. Those that are not listed are unchanged.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        requirements: Option<serde_json::Map<String, Value>> = optional(RequirementsRequest::describe()),
-        /// The dependencies, in place of all of the original's. An empty list removes them.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        after: Option<Vec<DependencyRequest>> = optional(dependency::list()),
-        /// How long each task may run. Only for a job with tasks.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        time_limit: Option<String> = optional(formats::duration()),
-        /// The digest of a manifest of input files, in place of the original's. Only for a command.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        inputs: Option<String> = optional(Type::Blob),
-        /// Run only the tasks that did not succeed. The new job also has the rows and files of those that did.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        failed_only: Option<bool> = optional(Type::Boolean),
-    }
+/// Returns the fields of a retry that apply only to a job with tasks.
+fn task_fields() -> impl Iterator<Item = Field> {
+    let inputs = "The digest of a manifest of input files, in place of the original's. Only for a command.";
+    let failed = "Run only the tasks that did not succeed. The new job also has the rows and files of those that did.";
+    let own = [optional("inputs", Type::Blob, inputs), optional("failed_only", Type::Boolean, failed)];
+    TaskOptions::fields().into_iter().chain(own)
 }
 
-/// Changes to a job's limits. An absent field is left unchanged, and null resets it to its default.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize)]
-pub struct LimitsChangeRequest {
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_credits: Option<Option<String>>,
-    /// Time limit, measured from submission.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<Option<String>>,
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_attempts: Option<Option<u16>>,
-}
-
-/// Distinguishes an explicit null, `Some(None)`, from an absent field, `None`.
-pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(deserializer).map(Some)
+/// Describes a merge patch of an object with these fields.
+fn patch(fields: impl Iterator<Item = Field>) -> Type {
+    let patched = fields.map(|field| match field.name {
+        "labels" => optional("labels", formats::labels(true), "Labels to set. A null value removes the label."),
+        _ => Field { presence: Presence::Optional, ..field },
+    });
+    Type::Object(patched.collect())
 }
 
 /// Returns the changes that `body` makes to `job`, sorted by [`JobChange::order`].
@@ -102,35 +76,25 @@ pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializ
 /// # Errors
 /// One fault per invalid field.
 pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<FieldFault>> {
-    let ChangeRequest { name, labels, priority, limits } = Request::read(body)?;
-    let mut changes = Vec::from_iter(name.map(JobChange::Name));
-    if let Some(labels) = labels {
-        let labels = labels.unwrap_or_else(|| job.labels.iter().map(|(name, _)| (name.clone(), None)).collect());
-        changes.extend(labels.into_iter().map(|(name, value)| JobChange::Label(name, value)));
-    }
-    changes.extend(priority.map(|priority| JobChange::Priority(priority.unwrap_or(PRIORITY_DEFAULT))));
-    if let Some(limits) = limits {
-        let reset = LimitsChangeRequest { max_credits: Some(None), deadline: Some(None), max_attempts: Some(None) };
-        let LimitsChangeRequest { max_credits, deadline, max_attempts } = limits.unwrap_or(reset);
-        changes.extend(max_credits.map(|credits| JobChange::MaxCredits(credits.as_deref().map(valid))));
-        changes.extend(deadline.map(|deadline| JobChange::Deadline(deadline.map(|text| valid_duration(&text).0))));
-        changes.extend(max_attempts.map(JobChange::MaxAttempts));
-    }
-    changes.retain(|change| is_new(job, change));
-    Ok(changes)
-}
+    let ChangeRequest(patch) = Request::read(body)?;
+    let mut new = Value::Object(request_of(job));
+    merge(&mut new, &patch.into());
+    let new: JobRequest = serde_json::from_value(new).expect("a valid patch leaves a request valid");
+    let (labels, limits) = (new.labels.unwrap_or_default(), new.limits.unwrap_or_default());
+    let priority = new.priority.unwrap_or(PRIORITY_DEFAULT);
 
-fn is_new(job: &JobSubmitted, change: &JobChange) -> bool {
-    let label = |name: &str| job.labels.iter().find(|(known, _)| known == name).map(|(_, value)| value);
-    match change {
-        JobChange::Name(name) => job.name != *name,
-        JobChange::Label(name, value) => label(name) != value.as_ref(),
-        JobChange::Priority(priority) => job.priority != *priority,
-        JobChange::MaxCredits(credits) => job.limits.max_credits != *credits,
-        JobChange::Deadline(deadline_ms) => job.limits.deadline_ms != *deadline_ms,
-        JobChange::MaxAttempts(count) => job.limits.max_attempts != *count,
-        JobChange::Paused(_) => true,
+    let mut changes = Vec::from_iter((new.name != job.name).then_some(JobChange::Name(new.name)));
+    let removed = job.labels.iter().filter(|(name, _)| !labels.contains_key(name));
+    changes.extend(removed.map(|(name, _)| JobChange::Label(name.clone(), None)));
+    let set = labels.into_iter().filter(|label| !job.labels.contains(label));
+    changes.extend(set.map(|(name, value)| JobChange::Label(name, Some(value))));
+    changes.extend((priority != job.priority).then_some(JobChange::Priority(priority)));
+    for limit in JobLimit::ALL {
+        let amount = limits.get(&limit).and_then(|value| amount(limit, value));
+        changes.extend((amount != job.limits.get(limit)).then_some(JobChange::Limit(limit, amount)));
     }
+    changes.sort_by(|a, b| a.order().cmp(&b.order()));
+    Ok(changes)
 }
 
 /// A validated [`RetryRequest`].
@@ -146,31 +110,21 @@ pub struct Retry {
 /// # Errors
 /// One fault per invalid field of `body`.
 pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Result<Retry, Vec<FieldFault>> {
-    let RetryRequest { time_limit, inputs, failed_only, .. } = Request::read(body)?;
-    let is_failed_only = failed_only == Some(true);
+    let RetryRequest(mut patch) = Request::read(body)?;
+    let mut spec: Map<String, Value> = task_fields().filter_map(|field| patch.remove_entry(field.name)).collect();
     let mut faults = Faults::default();
-    let for_tasks =
-        [("/time_limit", time_limit.is_some()), ("/inputs", inputs.is_some()), ("/failed_only", is_failed_only)];
-    for (pointer, is_set) in for_tasks {
-        if is_set && !has_tasks {
-            let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
-            faults.add(pointer, "out-of-range", detail, "omit it to retry the whole job");
-        }
+    for (name, _) in spec.iter().filter(|(_, value)| !has_tasks && !matches!(value, Value::Null | Value::Bool(false))) {
+        let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
+        faults.add(format!("/{name}"), "out-of-range", detail, "omit it to retry the whole job");
     }
     fields::finish(faults, Some(()))?;
-    let mut patch = body.as_object().cloned().unwrap_or_default();
-    patch.remove("failed_only");
-    let of_spec = ["time_limit", "inputs"].into_iter().filter_map(|name| patch.remove_entry(name));
-    let spec: serde_json::Map<String, Value> = of_spec.collect();
+    let is_failed_only = spec.remove("failed_only") == Some(true.into());
     if has_tasks {
         patch.insert("spec".into(), spec.into());
     }
-    let mut request = request_of(job);
-    if let Some(labels) = request.get_mut("labels").and_then(Value::as_object_mut) {
-        // The retry does not belong to the original's trace.
-        labels.remove(TRACEPARENT);
-    }
-    let mut request = Value::Object(request);
+    let mut request = Value::Object(request_of(job));
+    // The retry does not belong to the original's trace.
+    merge(&mut request, &json!({"labels": {TRACEPARENT: null}}));
     merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
     Ok(Retry { request, is_failed_only })
@@ -199,8 +153,15 @@ mod tests {
 
     fn job() -> JobSubmitted {
         let labels = vec![("draft".into(), "yes".into()), ("team".into(), "ocean".into())];
-        let limits = Limits { deadline_ms: Some(300_000), ..Limits::default() };
-        JobSubmitted { name: Some("call".into()), priority: 5, labels, limits, ..JobSubmitted::default() }
+        let limits = Limits(vec![(JobLimit::Deadline, 300_000)]);
+        JobSubmitted {
+            name: Some("call".into()),
+            priority: 5,
+            labels,
+            limits,
+            spec: b"{}".into(),
+            ..JobSubmitted::default()
+        }
     }
 
     #[test]
@@ -211,7 +172,7 @@ mod tests {
             JobChange::Label("draft".into(), None),
             JobChange::Label("year".into(), Some("2026".into())),
             JobChange::Priority(7),
-            JobChange::MaxAttempts(Some(2)),
+            JobChange::Limit(JobLimit::MaxAttempts, Some(2)),
         ];
         assert_eq!(read(&body, &job()).expect("valid"), expected);
         assert!(expected.windows(2).all(|pair| pair[0].order() < pair[1].order()));
@@ -225,7 +186,7 @@ mod tests {
             JobChange::Name(None),
             JobChange::Label("draft".into(), None),
             JobChange::Label("team".into(), None),
-            JobChange::Deadline(None),
+            JobChange::Limit(JobLimit::Deadline, None),
         ];
         assert_eq!(read(&body, &job()).expect("valid"), expected);
     }
@@ -246,17 +207,17 @@ mod tests {
         let requirements = Requirements { cpus: 2, mem_bytes_min: 100, ..Requirements::default() };
         let job = JobSubmitted { spec: br#"{"argv":["true"],"time_limit":"1h"}"#.to_vec(), requirements, ..job() };
         let inputs = Digest::of(b"[]").to_string();
-        let body = json!({"failed_only": true, "time_limit": "2h", "inputs": inputs,
+        let body = json!({"failed_only": true, "time_limit": "2h", "retries": 2, "inputs": inputs,
             "requirements": {"mem_bytes_min": 200}});
         let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, true).expect("valid");
         assert!(is_failed_only && request.get("failed_only").is_none(), "{request}");
-        assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "inputs": inputs}));
+        assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "retries": 2, "inputs": inputs}));
         let required = &request["requirements"];
         assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));
 
         let faults = retry(&body, JobId(7), &job, false).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
-        assert_eq!(pointers, ["/time_limit", "/inputs", "/failed_only"]);
+        assert_eq!(pointers, ["/time_limit", "/retries", "/inputs", "/failed_only"]);
     }
 
     #[test]

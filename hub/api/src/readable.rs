@@ -1,5 +1,6 @@
 //! Human-readable formatting of durations, amounts and values for the CLI and the dashboard.
 
+use forge_adapters::fields::{Field, duration};
 use forge_event::Credits;
 use serde_json::Value;
 use std::borrow::Cow;
@@ -113,6 +114,15 @@ pub fn value(value: &Value) -> String {
         Value::Object(fields) => {
             fields.iter().map(|(name, item)| format!("{name} {}", self::value(item))).collect::<Vec<_>>().join(", ")
         }
+    }
+}
+
+/// Like [`value`], but shows a field's sizes and durations with their units.
+pub fn field(field: &Field, json: &Value) -> String {
+    match (json.as_u64(), json.as_str().map(duration::parse)) {
+        (Some(count), _) if field.unit == "bytes" => binary_bytes(count),
+        (_, Some(Ok(duration))) if field.is_duration() => span(duration.0),
+        _ => value(json),
     }
 }
 

@@ -1,6 +1,5 @@
 //! The cluster's settings for finished jobs, and the retention periods of projects.
 
-use crate::change::present;
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{Request, request};
 use crate::text;
@@ -41,6 +40,11 @@ impl Retention {
         let period = world.tenants.cluster_retention().map(show_period);
         Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
     }
+}
+
+/// Distinguishes an explicit null, `Some(None)`, from an absent field, `None`.
+fn present<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 request! {

@@ -1,10 +1,14 @@
 //! The body of `POST /v1/jobs` and `POST /v1/plans`.
+//!
+//! The bodies of a [change and a retry](crate::change) are derived from it, and so are the CLI's flags, whose help is the
+//! first sentence of a field's description.
 
 use crate::dependency::{self, DependencyRequest};
 use crate::fields::formats::{self, format, line, valid, valid_duration};
 use crate::fields::{self, Request, filled, request};
+use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::{Faults, did_you_mean, excerpt};
-use forge_adapters::fields::{Type, list};
+use forge_adapters::fields::{Field, Type, list, optional};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Adapter, CheckedSpec, whole_number};
@@ -34,8 +38,8 @@ request! {
         /// How results are verified. Defaults to adaptive verification with standard assurance.
         verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
         /// Limits on cost, time and retries.
-        limits: Option<LimitsRequest> = optional(LimitsRequest::describe()),
-        /// Each step doubles the job's share of the project's agents.
+        limits: Option<BTreeMap<JobLimit, Value>> = optional(Type::Object(limit_fields())),
+        /// From 0 to 9; each step doubles the job's share of the project's agents.
         priority: Option<u8> = with_default(Type::Integer(0..=9), PRIORITY_DEFAULT),
         /// Key-value pairs for filtering job lists.
         labels: Option<BTreeMap<String, String>> = optional(formats::labels(false)),
@@ -78,15 +82,15 @@ request! {
     pub struct RequirementsRequest {
         /// Minimum CPU class.
         cpu_class: Option<String> = optional(Type::Enum(&CPU_CLASSES)),
-        /// Cores to reserve for each shard.
+        /// Cores to reserve for each shard or task.
         cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
-        /// GPUs per shard, as `MODEL` or `MODEL:COUNT:MEMORY` with the memory per GPU. The model `any` matches all.
+        /// GPUs to reserve, as `MODEL` or `MODEL:COUNT:MEMORY`. The memory is per GPU, and the model `any` matches all.
         gpu: Option<String> = optional(gpus()),
-        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher. For a task,
-        /// this is also each task's limit, and defaults to 1 GiB.
-        mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
-        /// Scratch space to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.
-        scratch_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
+        /// Memory to reserve for each shard or task. A kind's own estimate applies if it is higher. For a task, this is
+        /// also its limit, and defaults to 1 GiB.
+        mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
+        /// Scratch space to reserve for each shard or task. A kind's own estimate applies if it is higher.
+        scratch_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
         /// The agent must be in one of these regions. An empty list allows any region.
         regions: Option<Vec<String>> = optional(list(line("eu"), 0..=WORDS_MAX)),
         /// Software that the agent must have installed.
@@ -94,16 +98,36 @@ request! {
     }
 }
 
-request! {
-    /// Limits on a job's cost, time and retries.
-    pub struct LimitsRequest {
-        /// Maximum cost of the job.
-        max_credits: Option<String> = optional(formats::credits()),
-        /// The job fails if it has not finished this long after submission.
-        deadline: Option<String> = optional(formats::duration()),
-        /// Maximum attempts per shard.
-        max_attempts: Option<u16> = optional(Type::Integer(1..=100)),
+impl Request for TaskOptions {
+    fn describe() -> Type {
+        Type::Object(TaskOptions::fields())
     }
+}
+
+impl JobRequest {
+    /// Returns a limit that is written as a string: an amount of credits or a duration.
+    pub fn limit(&self, limit: JobLimit) -> Option<&str> {
+        self.limits.as_ref()?.get(&limit)?.as_str()
+    }
+}
+
+/// Describes the fields of `limits`.
+pub fn limit_fields() -> Vec<Field> {
+    let field = |limit: JobLimit| match limit.describe() {
+        (LimitUnit::MicroCredits, text) => optional(limit.name(), formats::credits(), text).unit("credits"),
+        (LimitUnit::Milliseconds, text) => optional(limit.name(), formats::duration(), text),
+        (LimitUnit::Count(range), text) => optional(limit.name(), Type::Integer(range), text),
+    };
+    JobLimit::ALL.map(field).into()
+}
+
+/// Returns the amount of a limit whose value has passed validation, or `None` for null.
+pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
+    Some(match limit.describe().0 {
+        LimitUnit::MicroCredits => valid::<Credits>(value.as_str()?).0,
+        LimitUnit::Milliseconds => valid_duration(value.as_str()?).0.into(),
+        LimitUnit::Count(_) => value.as_u64()?.into(),
+    })
 }
 
 fn gpus() -> Type {
@@ -151,16 +175,6 @@ impl From<RequirementsRequest> for Requirements {
     }
 }
 
-impl From<LimitsRequest> for Limits {
-    fn from(request: LimitsRequest) -> Limits {
-        Limits {
-            max_credits: request.max_credits.as_deref().map(valid),
-            deadline_ms: request.deadline.map(|deadline| valid_duration(&deadline).0),
-            max_attempts: request.max_attempts,
-        }
-    }
-}
-
 /// A validated submission.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Submission {
@@ -194,6 +208,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         names.sort_unstable();
         names.dedup();
     }
+    let limits = request.limits.iter().flatten().filter_map(|(limit, value)| Some((*limit, amount(*limit, value)?)));
     let fact = JobSubmitted {
         project,
         kind: adapter.kind().into(),
@@ -203,7 +218,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         spec: checked.spec,
         shard_cells: request.shard_cells,
         requirements,
-        limits: request.limits.map(Limits::from).unwrap_or_default(),
+        limits: Limits(limits.collect()),
         priority: filled(request.priority),
         allow_wait: filled(request.allow_wait),
         after: request.after.into_iter().flatten().map(|dependency| dependency.into_dependency(adapter)).collect(),

@@ -90,8 +90,8 @@ fn full_submission_round_trips() {
     let submission = submission.expect("valid");
     let fact = submission.fact;
     assert_eq!(fact.requirements.regions, ["eu", "us"]);
-    assert_eq!(fact.limits.deadline_ms, Some(300_000));
-    assert_eq!(fact.limits.max_credits, Some(Credits(25_000_000)));
+    assert_eq!(fact.limits.deadline_ms(), Some(300_000));
+    assert_eq!(fact.limits.max_credits(), Some(Credits(25_000_000)));
     assert_eq!(fact.labels[0].0, "area");
     assert_eq!(fact.verify, Some(Verify::Adaptive { assurance: Assurance::Standard }));
     assert_eq!(submission.expect_plan.as_deref(), Some("41c7"));

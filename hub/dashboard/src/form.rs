@@ -4,16 +4,26 @@ use crate::security::PageError;
 use axum::body::to_bytes;
 use axum::extract::{FromRequest, Request};
 use forge_api::{Code, Problem};
+use forge_event::JobLimit;
+use serde_json::Value;
+use std::collections::BTreeMap;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// The unit of the fields for memory and scratch space.
 pub const GIB: f64 = (1u64 << 30) as f64;
+/// The limits of a job that forms have fields for.
+pub const LIMITS: [JobLimit; 2] = [JobLimit::MaxCredits, JobLimit::Deadline];
 
 /// The names and values of a URL-encoded form, in order.
 #[derive(Default)]
 pub struct Form(pub Vec<(String, String)>);
 
 impl Form {
+    /// Returns those of the [`LIMITS`] that are filled in.
+    pub fn limits(&self) -> BTreeMap<JobLimit, Value> {
+        LIMITS.into_iter().filter_map(|limit| Some((limit, self.non_empty(limit.name())?.into()))).collect()
+    }
+
     /// Returns the trimmed value of a field, if the form has it.
     pub fn find(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(field, _)| field == name).map(|(_, value)| value.trim())

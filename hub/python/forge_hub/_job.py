@@ -20,10 +20,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _FINISHED = ("succeeded", "failed", "cancelled")
-_RETRY_OPTIONS = (
-    *("name", "labels", "priority", "cpus", "memory", "disk", "gpu", "regions", "software"),
-    *("max_credits", "deadline", "max_attempts", "after", "time_limit"),
-)
 
 
 class Job(Generic[T]):
@@ -106,6 +102,11 @@ class Job(Generic[T]):
                 raise
         return self.wait(progress=False).state == "cancelled"
 
+    def update(self, **options: Any) -> None:
+        """Change an active job's `name`, `labels`, `priority` or limits, such as `deadline`. See `JobOptions`."""
+        body = _options.place({}, options, _options.UPDATE_OPTIONS)
+        self._status = self._transport.json("PATCH", self._path, body=body)
+
     def retry(self, **options: Any) -> Self:
         """Submit a failed or cancelled job again, and return the new job.
 
@@ -114,9 +115,9 @@ class Job(Generic[T]):
         Parameters
         ----------
         **options
-            What to change: `time_limit`, and the `JobOptions` other than `allow_wait` and `verify`.
+            What to change: the `TaskOptions` other than `allow_wait`, `verify`, `env` and `seed`.
         """
-        body = _options.place(self._retry_request(), options, _RETRY_OPTIONS)
+        body = _options.place(self._retry_request(), options, _options.RETRY_OPTIONS)
         body |= body.pop("spec", {})
         return self._retried(self._transport.json("POST", f"{self._path}/retry", body=body))
 

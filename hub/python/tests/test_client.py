@@ -91,6 +91,9 @@ def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.Loc
     assert "&lt;b&gt;stuck" in job._repr_html_()
     assert hub.job("last").id == hub.job("<b>stuck").id == job.id
 
+    job.update(priority=7, deadline="1h")
+    assert (job.status()["priority"], job.status()["request"]["limits"]["deadline"]) == (7, "3600s")
+
     assert job.cancel()
     with pytest.raises(forge_hub.JobCancelledError) as raised:
         hub.job(job.id).result()

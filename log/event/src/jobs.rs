@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::unit::Credits;
-use crate::{DurationMs, Gpus, Resources, Runs, named};
+use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, Runs, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -33,14 +33,6 @@ impl Requirements {
             scratch_bytes: self.scratch_bytes_min,
         }
     }
-}
-
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-pub struct Limits {
-    pub max_credits: Option<Credits>,
-    /// The job fails if it has not finished this long after submission.
-    pub deadline_ms: Option<u64>,
-    pub max_attempts: Option<u16>,
 }
 
 named! {
@@ -125,10 +117,8 @@ pub enum JobChange {
     /// Sets a label, or removes it if the value is `None`.
     Label(String, Option<String>),
     Priority(u8),
-    MaxCredits(Option<Credits>),
-    /// Milliseconds after the job's submission.
-    Deadline(Option<u64>),
-    MaxAttempts(Option<u16>),
+    /// Sets a limit, or removes it if the amount is `None`.
+    Limit(JobLimit, Option<u128>),
     /// A paused job receives no new leases, except for spot checks.
     Paused(bool),
 }
@@ -140,10 +130,8 @@ impl JobChange {
             JobChange::Name(_) => (0, ""),
             JobChange::Label(name, _) => (1, name),
             JobChange::Priority(_) => (2, ""),
-            JobChange::MaxCredits(_) => (3, ""),
-            JobChange::Deadline(_) => (4, ""),
-            JobChange::MaxAttempts(_) => (5, ""),
-            JobChange::Paused(_) => (6, ""),
+            JobChange::Limit(limit, _) => (3 + *limit as u8, ""),
+            JobChange::Paused(_) => (u8::MAX, ""),
         }
     }
 }

@@ -19,7 +19,7 @@ impl Explainer<'_> {
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
         if job.tasks.is_some() && job.ended.is_none() {
-            let (planned, max) = (job.hold?.amount, job.submitted.limits.max_credits);
+            let (planned, max) = (job.hold?.amount, job.submitted.limits.max_credits());
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
         }
         let planned = match job.hold {
@@ -31,7 +31,7 @@ impl Explainer<'_> {
         let planned = planned.max(Credits(job.charged));
         // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
         let is_final = job.ended.is_some() || job.is_single_stage();
-        let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits };
+        let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits() };
         Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.tasks.is_some() })
     }
 
@@ -172,7 +172,7 @@ impl Explainer<'_> {
     /// Suggests the `max_credits` that a job with tasks needs for one more.
     fn higher_limit(&self, id: JobId, job: &Job) -> Option<Suggestion> {
         let needed = Escrow::of(self, id)?.hold_for_one();
-        (needed > job.submitted.limits.max_credits?).then(|| Suggestion {
+        (needed > job.submitted.limits.max_credits()?).then(|| Suggestion {
             change: format!("raise the job's limit to at least {needed} credits"),
             command: Some(format!("forge job set {id} --max-credits {needed}")),
             ..Suggestion::default()

@@ -20,11 +20,11 @@ impl Explainer<'_> {
         let limits = &job.submitted.limits;
         match job.error.as_ref().map_or("", |error| error.code.as_str()) {
             Failure::DEADLINE => {
-                let seconds = limits.deadline_ms.unwrap_or(0).saturating_mul(2).div_ceil(1000);
+                let seconds = limits.deadline_ms().unwrap_or(0).saturating_mul(2).div_ceil(1000);
                 vec![step("allow more time", format!("{retry} --deadline {seconds}s"))]
             }
             Failure::QUOTA => {
-                let own = limits.max_credits.map(|_| format!("{retry} --max-credits CREDITS"));
+                let own = limits.max_credits().map(|_| format!("{retry} --max-credits CREDITS"));
                 let own = own.map(|command| step("raise the job's spending limit", command));
                 let project =
                     step("check the project's credits and quota", format!("forge project show {}", job.project()));

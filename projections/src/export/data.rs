@@ -183,7 +183,7 @@ event_data! { |e, cx|
         labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
         spec: Digest = Digest::of(&e.spec),
         request: Digest = Digest::of(canonical_request(e).as_bytes()),
-        max_credits: Option<String> = e.limits.max_credits.export(),
+        max_credits: Option<String> = e.limits.max_credits().export(),
         inputs: Vec<Digest>,
         after: Vec<Value> = e.after.iter().map(dependency).collect(),
         verify: BTreeMap<String, Value> = serde_json::from_str(&verify_mode(e.verify)).expect("a mode is an object"),

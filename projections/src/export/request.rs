@@ -11,17 +11,19 @@ use serde_json::{Value, json};
 ///
 /// Shape: `{"spec":…,"shard_cells":…,"requirements":{…},"limits":{…},"priority":…,"allow_wait":…}`.
 pub fn canonical_request(e: &JobSubmitted) -> String {
-    let limits = Object::new()
-        .field("max_credits", e.limits.max_credits)
-        .field("deadline", e.limits.deadline_ms.map(duration))
-        .field("max_attempts", e.limits.max_attempts);
+    let limits = JobLimit::ALL.map(|limit| (limit.name(), amount(limit, e.limits.get(limit))));
     let o = Object::new().json("spec", &String::from_utf8_lossy(&e.spec));
-    fields!(fields!(o, e, shard_cells requirements).json("limits", &limits.end()), e, priority allow_wait).end()
+    fields!(fields!(o, e, shard_cells requirements).object("limits", limits), e, priority allow_wait).end()
 }
 
-/// Formats a duration the way clients write it: `300s`, `1500ms`.
-fn duration(ms: u64) -> String {
-    if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }
+/// Renders the amount of a limit the way clients write it: `"2.500000"`, `"300s"`, `"1500ms"`, `5`.
+fn amount(limit: JobLimit, amount: Option<u128>) -> Value {
+    amount.map_or(Value::Null, |amount| match limit.describe().0 {
+        LimitUnit::MicroCredits => json!(Credits(amount)),
+        LimitUnit::Milliseconds if amount.is_multiple_of(1000) => format!("{}s", amount / 1000).into(),
+        LimitUnit::Milliseconds => format!("{amount}ms").into(),
+        LimitUnit::Count(_) => u64::try_from(amount).ok().into(),
+    })
 }
 
 /// Renders one of a submission's dependencies.
@@ -35,9 +37,7 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
         JobChange::Name(name) => ("name".into(), json!(name)),
         JobChange::Label(name, value) => (format!("label.{name}"), json!(value)),
         JobChange::Priority(priority) => ("priority".into(), json!(priority)),
-        JobChange::MaxCredits(credits) => ("limits.max_credits".into(), json!(credits)),
-        JobChange::Deadline(ms) => ("limits.deadline".into(), json!(ms.map(duration))),
-        JobChange::MaxAttempts(count) => ("limits.max_attempts".into(), json!(count)),
+        JobChange::Limit(limit, new) => (format!("limits.{limit}"), amount(*limit, *new)),
         JobChange::Paused(is_paused) => ("paused".into(), json!(is_paused)),
     };
     changes.iter().map(entry).collect()

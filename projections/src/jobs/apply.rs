@@ -167,9 +167,7 @@ impl Jobs {
                     submitted.labels.sort_unstable();
                 }
                 JobChange::Priority(priority) => submitted.priority = *priority,
-                JobChange::MaxCredits(credits) => submitted.limits.max_credits = *credits,
-                JobChange::Deadline(ms) => submitted.limits.deadline_ms = *ms,
-                JobChange::MaxAttempts(count) => submitted.limits.max_attempts = *count,
+                JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
                 JobChange::Paused(is_paused) => job.paused = is_paused.then(|| job.paused.unwrap_or(index)),
             }
         }

@@ -319,7 +319,7 @@ impl Job {
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        self.submitted.limits.deadline_ms.map(|ms| self.created_at.after(DurationMs(ms)))
+        self.submitted.limits.deadline_ms().map(|ms| self.created_at.after(DurationMs(ms)))
     }
 
     /// Returns the adapter of a job that is open, or that has tasks whose results are not signed yet.

@@ -181,7 +181,7 @@ fn unused_requirements_and_agent_classes_are_garbage_collected() {
 fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
     let mut hub = Hub::new();
     let project = hub.project(1, None);
-    let limits = Limits { deadline_ms: Some(1_000), ..Limits::default() };
+    let limits = Limits(vec![(JobLimit::Deadline, 1_000)]);
     let submission = hub.api_fact(JobSubmitted { allow_wait: true, limits, ..Hub::submission(project, 1) });
     for _ in 0..45 {
         let first = hub.batch(vec![submission.clone(); 90]).unwrap();

@@ -279,7 +279,7 @@ pub(crate) fn submission(kind: &str, spec: &Value, shard_cells: Option<u64>) -> 
         adapter_version: adapter.version(),
         spec: checked.spec,
         shard_cells,
-        limits: Limits { max_attempts: Some(50), ..Limits::default() },
+        limits: Limits(vec![(JobLimit::MaxAttempts, 50)]),
         allow_wait: true,
         inputs: checked.inputs,
         ..JobSubmitted::default()

@@ -57,25 +57,17 @@ pub(crate) fn openapi_schema(body: &Type, description: &str) -> RefOr<Schema> {
 
 /// Declares a request body: its Rust type, its validation and its OpenAPI schema.
 ///
-/// Each field has the form `name: RustType = presence(type)`, where `presence` is `required`, `optional` or
-/// `with_default` from [`forge_adapters::fields`]. Its doc comment becomes the description in the schema. An enum is
-/// internally tagged by the field named after `by`. The `@impl` form attaches a description to an existing type.
+/// Fields are written as for [`forge_adapters::described`]. An enum is internally tagged by the field named after `by`.
+/// The `@impl` form attaches a description to an existing type.
 macro_rules! request {
-    ($(#[doc = $doc:literal])* pub struct $type:ident {
-        $(
-            $(#[doc = $field_doc:literal])* $(#[serde $serde:tt])?
-            $field:ident: $rust:ty = $presence:ident($($argument:expr),+),
-        )*
-    }) => {
-        $(#[doc = $doc])*
-        #[derive(Clone, PartialEq, Default, Debug, serde::Serialize, serde::Deserialize)]
-        pub struct $type {
-            $($(#[doc = $field_doc])* $(#[serde $serde])? pub $field: $rust,)*
+    ($(#[doc = $doc:literal])* pub struct $type:ident $fields:tt) => {
+        forge_adapters::described! {
+            $(#[doc = $doc])*
+            #[derive(Clone, PartialEq, Default, Debug, serde::Serialize, serde::Deserialize)]
+            pub struct $type $fields
         }
 
-        $crate::fields::request!(@impl $type, concat!($($doc),*), forge_adapters::fields::Type::Object(vec![$(
-            forge_adapters::fields::$presence(stringify!($field), $($argument,)+ concat!($($field_doc),*).trim()),
-        )*]));
+        $crate::fields::request!(@impl $type, concat!($($doc),*), forge_adapters::fields::Type::Object($type::fields()));
     };
     ($(#[doc = $doc:literal])* pub enum $type:ident by $tag:literal {
         $($(#[doc = $variant_doc:literal])* $variant:ident = $name:literal $({

@@ -2,6 +2,7 @@
 
 pub mod corrections;
 pub mod each;
+pub mod flags;
 pub mod global;
 pub mod kind_help;
 pub mod spec_arguments;

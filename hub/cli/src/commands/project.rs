@@ -215,13 +215,13 @@ const QUOTA: &[Column<Quota>] = &[
 
 /// Lists the limits that differ from the defaults.
 fn overrides(quota: &QuotaRequest) -> String {
-    match crate::submission::submit::without_unset(crate::terminal::output::to_json(quota)) {
-        Some(set) => output::join(set.as_object().into_iter().flatten(), ", ", |(name, value)| {
-            let size = value.as_u64().filter(|_| name.ends_with("_bytes"));
-            format!("{name}={}", size.map_or_else(|| text(value), bytes))
-        }),
-        None => NONE.into(),
-    }
+    let quota = output::to_json(quota);
+    let set = quota.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    let listed = output::join(set, ", ", |(name, value)| {
+        let size = value.as_u64().filter(|_| name.ends_with("_bytes"));
+        format!("{name}={}", size.map_or_else(|| text(value), bytes))
+    });
+    if listed.is_empty() { NONE.into() } else { listed }
 }
 
 /// Formats `used / limit`, where either can be absent.

@@ -1,10 +1,11 @@
 //! How `forge job show` and the progress line describe a job with tasks.
 
-use crate::terminal::output::{join, shell_word};
-use forge_adapters::command::{Axis, KIND, Spec};
+use crate::arguments::flags;
+use crate::terminal::output::{join, shell_word, to_json};
+use forge_adapters::command::{Axis, KIND, Spec, TaskOptions};
 use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
-use forge_api::readable::{binary_bytes, counted, grouped};
+use forge_api::readable::{counted, grouped};
 use serde::Deserialize;
 
 /// Maximum number of values that are shown of one axis.
@@ -48,19 +49,14 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
             join(job.inputs.iter().find(|input| input.digest == table.to_string()), "", |input| input.display_name())
         }
     };
-    let time_limit = humantime::format_duration(std::time::Duration::from_millis(spec.time_limit.0));
     let mut options: Vec<(&str, String)> = spec.each.iter().map(|each| ("each", axis(each))).collect();
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
     // The values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
-    options.push(("time-limit", time_limit.to_string().replace(' ', "")));
-    options.extend((spec.retries > 0).then(|| ("retries", spec.retries.to_string())));
-    options.extend(spec.max_failures.map(|count| ("max-failures", count.to_string())));
-    options.extend(spec.max_memory.map(|bytes| ("max-memory", binary_bytes(bytes).replace(' ', ""))));
     options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));
-    let flags = [("--network", spec.network), ("--deterministic", spec.deterministic)];
     let options = options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value)));
-    options.chain(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.into())).collect()
+    let options = options.chain(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
+    options.chain(spec.deterministic.then(|| "--deterministic".into())).collect()
 }
 
 /// Formats counts as `297 of 300 tasks succeeded, 2 failed, 1 running`.

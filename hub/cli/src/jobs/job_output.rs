@@ -1,8 +1,8 @@
 //! Human-readable views of jobs: the detail view, the list and the progress line.
 
 use super::command_output;
-use crate::arguments::spec_arguments;
 use crate::arguments::time::now;
+use crate::arguments::{flags, spec_arguments};
 use crate::session::Session;
 use crate::session::body::Body;
 use crate::terminal::output::{self, Column, Format, NONE, column, field, join, text, wide, with_symbol};
@@ -10,6 +10,7 @@ use forge_api::csv;
 use forge_api::job::{Job, JobResult, JobState};
 use forge_api::page::Page;
 use forge_api::readable::{about, ago, counted, credits, grouped, span};
+use forge_api::submit::limit_fields;
 use forge_api::text::time;
 use forge_event::Timestamp;
 use serde::Serialize;
@@ -66,6 +67,10 @@ const DETAILS: &[Column<View>] = &[
         wrapped(&command_output::python_spec(&view.job).and_then(|spec| spec.packages).unwrap_or_default())
     }),
     column("parameters", parameters),
+    column("limits", |view| {
+        let limits = view.job.request.as_ref().and_then(|request| request.get("limits"));
+        join(limits, "", |limits| wrapped(&flags::show(&limit_fields(), limits)))
+    }),
     column("inputs", inputs),
     column("after", dependencies),
     with_symbol(field!("state", job.state)),

@@ -3,6 +3,5 @@
 pub mod after;
 mod grid;
 pub mod input_files;
-pub mod job_options;
 pub mod submit;
 pub mod sweep;

@@ -2,17 +2,16 @@
 
 use super::after::After;
 use super::input_files;
-use super::job_options::JobOptions;
+use crate::arguments::flags::Flags;
 use crate::arguments::{corrections, spec_arguments};
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{Format, to_json};
 use anyhow::Context as _;
-use bytesize::ByteSize;
 use clap::Args;
-use forge_api::submit::{JobRequest, RequirementsRequest, VerifyRequest};
+use forge_api::submit::{JobRequest, VerifyRequest};
 use forge_api::{Code, Problem};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -50,25 +49,10 @@ pub struct Submit {
     #[command(flatten)]
     pub after: After,
     #[command(flatten)]
-    pub options: JobOptions,
+    pub options: Flags<JobRequest>,
     /// Shard size in cells, the kind's unit of work; does not affect the result
     #[arg(long, value_name = "N")]
     pub shard_cells: Option<u64>,
-    /// Minimum CPU class: sse2, avx2, avx512 or neon
-    #[arg(long, value_name = "CLASS")]
-    pub cpu_class: Option<String>,
-    /// Cores to reserve for each shard [default: 1]
-    #[arg(long, value_name = "N")]
-    pub cpus: Option<u32>,
-    /// GPUs required per shard, as MODEL or MODEL:COUNT:MEMORY, e.g. a100 or any:2:40GiB
-    #[arg(long)]
-    pub gpu: Option<String>,
-    /// Memory to reserve for each shard, e.g. 4GiB [default: the kind's estimate]
-    #[arg(long, visible_alias = "memory", value_name = "SIZE")]
-    pub mem: Option<ByteSize>,
-    /// Scratch space to reserve for each shard, e.g. 20GiB [default: the kind's estimate]
-    #[arg(long, value_name = "SIZE")]
-    pub disk: Option<ByteSize>,
     /// Verification mode: none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]
     #[arg(long, value_name = "MODE")]
     pub verify: Option<String>,
@@ -170,37 +154,11 @@ impl Submit {
         if self.spec.is_some() && !self.pairs.is_empty() {
             return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
-        let resources = RequirementsRequest {
-            cpu_class: self.cpu_class.clone(),
-            cpus: self.cpus,
-            gpu: self.gpu.clone(),
-            mem_bytes_min: self.mem.map(|size| size.as_u64()),
-            scratch_bytes_min: self.disk.map(|size| size.as_u64()),
-            ..RequirementsRequest::default()
-        };
-        let options = JobRequest {
-            shard_cells: self.shard_cells,
-            verify: self.verify.as_deref().map(verify).transpose()?,
-            expect_plan: self.expect_plan.clone(),
-            ..self.options.request(resources)?
-        };
-        if let (Some(body), Some(Value::Object(options))) = (body.as_object_mut(), without_unset(to_json(&options))) {
-            body.extend(options.into_iter().filter(|(name, _)| name != "kind"));
-        }
+        let verify = self.verify.as_deref().map(verify).transpose()?;
+        let own = json!({"shard_cells": self.shard_cells, "verify": verify, "expect_plan": self.expect_plan});
+        let options = [&self.options.given, &own].into_iter().filter_map(Value::as_object).flatten();
+        options.filter(|(_, value)| !value.is_null()).for_each(|(name, value)| body[name] = value.clone());
         Ok(body)
-    }
-}
-
-/// Recursively removes nulls, empty arrays and empty objects. Returns `None` if nothing is left.
-pub fn without_unset(value: Value) -> Option<Value> {
-    match value {
-        Value::Null => None,
-        Value::Array(items) => (!items.is_empty()).then_some(items.into()),
-        Value::Object(fields) => {
-            let fields = fields.into_iter().filter_map(|(name, value)| Some((name, without_unset(value)?)));
-            Some(fields.collect::<Map<_, _>>()).filter(|fields| !fields.is_empty()).map(Value::Object)
-        }
-        other => Some(other),
     }
 }
 

@@ -8,7 +8,7 @@ use forge_adapters::fields::duration;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
 use forge_api::submit::JobRequest;
-use forge_event::{DurationMs, Scope};
+use forge_event::{DurationMs, JobLimit, Scope};
 use forge_projections::jobs::Failure;
 use maud::{Markup, html};
 
@@ -30,19 +30,18 @@ enum Action {
 
 /// Returns the advice for an error code, and the action that follows it. A limit that was exceeded is doubled.
 fn remedy(code: &str, job: &Job, request: &JobRequest) -> (&'static str, Action) {
-    let limits = request.limits.clone().unwrap_or_default();
     let raise =
         |name, label, value: Option<String>| value.map_or(Action::Retry, |value| Action::Raise { name, label, value });
     match code {
         Failure::DEADLINE => {
-            let deadline = limits.deadline.as_deref().and_then(|text| duration::parse(text).ok());
+            let deadline = request.limit(JobLimit::Deadline).and_then(|text| duration::parse(text).ok());
             let doubled = deadline.map(|deadline| duration::show(DurationMs(deadline.0.saturating_mul(2))));
             (
                 "Allow more time. The deadline includes the time spent waiting for agents.",
                 raise("deadline", "Deadline", doubled),
             )
         }
-        Failure::QUOTA => match limits.max_credits.and_then(|limit| limit.parse::<f64>().ok()) {
+        Failure::QUOTA => match request.limit(JobLimit::MaxCredits).and_then(|limit| limit.parse::<f64>().ok()) {
             Some(limit) => (
                 "Raise the job’s credit limit. If the project itself is short of credits, ask an operator for more.",
                 raise("max_credits", "Credit limit", Some((limit * 2.0).to_string())),

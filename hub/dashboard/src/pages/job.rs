@@ -26,7 +26,7 @@ use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, gr
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
-use forge_event::{Digest, Scope};
+use forge_event::{Digest, JobLimit, Scope};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -250,7 +250,7 @@ fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }
 }
 
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
-    let limit = request.limits.as_ref().and_then(|limits| limits.max_credits.as_deref());
+    let limit = request.limit(JobLimit::MaxCredits);
     let is_final = job.state.is_final();
     Properties::new()
         .add(if is_final { "Credits spent" } else { "Credits spent so far" }, credits(&job.credits.spent))

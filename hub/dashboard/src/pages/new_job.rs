@@ -3,7 +3,7 @@
 use super::job::request_of;
 use crate::api::with_query;
 use crate::components::{MISSING, Properties, inline_code, page_header, sentence};
-use crate::form::{Form, GIB};
+use crate::form::{Form, GIB, LIMITS};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -18,7 +18,7 @@ use forge_api::dependency::DependencyRequest;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::{grouped, span};
-use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
+use forge_api::submit::{JobRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
 use forge_api::{Code, Problem, sweep, text};
 use forge_event::{Digest, JobId};
 use maud::{Markup, html};
@@ -124,7 +124,9 @@ fn parse(form: &Form) -> JobRequest {
         let (name, value) = label.split_once('=').unwrap_or((label, ""));
         (name.trim().into(), value.trim().into())
     });
-    let (max_credits, deadline) = (form.non_empty("max_credits"), form.non_empty("deadline"));
+    let mut limits = base.limits.clone().unwrap_or_default();
+    limits.retain(|limit, _| !LIMITS.contains(limit));
+    limits.extend(form.limits());
     let after = form.get("after").split(',').filter(|entry| !entry.trim().is_empty()).map(|entry| {
         let (job, folder) =
             entry.split_once('=').map_or((entry, None), |(job, folder)| (job, Some(folder.trim().into())));
@@ -143,7 +145,7 @@ fn parse(form: &Form) -> JobRequest {
         after: Some(after.collect::<Vec<_>>()).filter(|after| !after.is_empty()),
         priority: form.get("priority").parse().ok(),
         verify: parse_verify(form.get("verify")),
-        limits: Some(LimitsRequest { max_credits, deadline, ..base.limits.clone().unwrap_or_default() }),
+        limits: Some(limits),
         ..base
     }
 }
@@ -286,14 +288,14 @@ fn help(error: Option<&str>, text: Markup) -> Markup {
 
 /// Renders the fields that all kinds have in common.
 fn job_options(draft: &Draft) -> Markup {
-    let JobRequest { name, labels, priority, limits, verify, after, .. } = &draft.request;
+    let JobRequest { name, labels, priority, verify, after, .. } = &draft.request;
     let dependency = |DependencyRequest { job, folder }: &DependencyRequest| match folder {
         Some(folder) if draft.is_command() && folder != job => format!("{job}={folder}"),
         _ => job.clone(),
     };
     let after = after.as_ref().map(|after| after.iter().map(dependency).collect::<Vec<_>>().join(", "));
     let labels = labels.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ");
-    let LimitsRequest { max_credits, deadline, .. } = limits.clone().unwrap_or_default();
+    let [max_credits, deadline] = LIMITS.map(|limit| draft.request.limit(limit).map(String::from));
     let inputs = [
         ("/name", "Name", name.clone(), "Shown in the job list."),
         (

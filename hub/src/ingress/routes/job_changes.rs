@@ -95,7 +95,7 @@ async fn apply(
 /// Resubmits a failed, cancelled or recalled job as a new job.
 ///
 /// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
-/// limits and requirements, the time limit of tasks, and a command's input files. With `failed_only`, the new job runs only the
+/// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs only the
 /// tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
     request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]

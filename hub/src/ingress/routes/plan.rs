@@ -149,7 +149,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if !plan.last {
         warnings.push("this job has several stages; the estimates cover only the first".into());
     }
-    let limit = fact.limits.max_credits;
+    let limit = fact.limits.max_credits();
     if let Some(limit) = limit.filter(|limit| limit.0 < cost) {
         warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
     }

@@ -121,6 +121,7 @@ fn readme_lists_the_values_of_every_enum() {
         line("Scope", Scope::ALL, Scope::name),
         line("LostReason", LostReason::ALL, LostReason::name),
         line("Assurance", Assurance::ALL, Assurance::name),
+        line("JobLimit", JobLimit::ALL, JobLimit::name),
         line("Role", Role::ALL, Role::name),
         line("RequeueReason", RequeueReason::ALL, RequeueReason::name),
         line("RevokeReason", RevokeReason::ALL, RevokeReason::name),

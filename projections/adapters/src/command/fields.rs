@@ -1,10 +1,10 @@
 //! The fields of a `command` spec, and their limits.
 
-use crate::fields::{Entries, Field, Format, Kind, Type, between, duration, list, optional, required, with_default};
+use super::options::TaskOptions;
+use crate::fields::{Entries, Field, Format, Kind, Type, between, list, optional, required, with_default};
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::DurationMs;
 use serde_json::{Value, json};
 
 /// Maximum number of tasks in a job.
@@ -15,21 +15,13 @@ pub const PARAMETERS_MAX: usize = 256;
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum number of values that an axis lists in the spec. Longer lists belong in a table.
 pub const VALUES_MAX: usize = 10_000;
-pub const TIME_LIMIT_MAX: DurationMs = DurationMs(30 * 86_400_000);
-/// How much of each of a task's two streams is kept by default, and at most.
-pub const LOG_BYTES_DEFAULT: u64 = 1 << 20;
-pub const LOG_BYTES_MAX: u64 = 256 << 20;
-/// The memory of a task whose job requires none.
-pub const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 
 const ARGUMENTS_MAX: usize = 4096;
 const AXES_MAX: usize = 16;
 const PATTERNS_MAX: usize = 32;
 const PATTERN_BYTES_MAX: usize = 255;
 const VARIABLES_MAX: usize = 256;
-const RETRIES_MAX: u64 = 20;
 const BOUND_MAX: u64 = 1_000_000_000_000;
-const MEMORY_BYTES_MAX: u64 = 1 << 50;
 
 /// Returns whether `text` consists of letters, digits and underscores, and does not start with a digit.
 pub(super) fn is_identifier(text: &str) -> bool {
@@ -71,11 +63,6 @@ pub(crate) fn environment() -> Type {
     Type::Map(Box::new(Entries { key, value: text(), count_max: VARIABLES_MAX, nullable: false }))
 }
 
-fn time_limit() -> Type {
-    let accepts = |text: &str| duration::parse(text).is_ok_and(|limit| (1..=TIME_LIMIT_MAX.0).contains(&limit.0));
-    formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
-}
-
 fn axis() -> Vec<Field> {
     let bound = || between(-(BOUND_MAX as f64), BOUND_MAX as f64);
     vec![
@@ -90,42 +77,6 @@ fn axis() -> Vec<Field> {
             "A CSV file with a header. Each column is a parameter, and each row one combination of their values.",
         ),
     ]
-}
-
-/// Returns the fields that make up a job's [`TaskPolicy`](forge_projections::adapter::TaskPolicy), given the description of
-/// `time_limit`.
-pub(crate) fn limits(time_limit_description: &'static str) -> Vec<Field> {
-    vec![
-        with_default("time_limit", time_limit(), "1h", time_limit_description),
-        with_default("retries", Type::Integer(0..=RETRIES_MAX), 0, "How many times a task that fails is run again."),
-        optional(
-            "max_failures",
-            Type::Integer(1..=TASKS_MAX),
-            "Stop the job once this many tasks have failed. By default, all tasks run.",
-        ),
-        optional(
-            "max_memory",
-            Type::Integer(1..=MEMORY_BYTES_MAX),
-            "A task that runs out of memory is run again with twice as much, up to this limit.",
-        )
-        .unit("bytes"),
-        with_default(
-            "network",
-            Type::Boolean,
-            false,
-            "Allow network access. The job then runs only on agents whose owner allows it too.",
-        ),
-    ]
-}
-
-pub(crate) fn log_limit() -> Field {
-    with_default(
-        "log_limit",
-        Type::Integer(1..=LOG_BYTES_MAX),
-        LOG_BYTES_DEFAULT,
-        "How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.",
-    )
-    .unit("bytes")
 }
 
 pub fn describe() -> Kind {
@@ -155,9 +106,6 @@ pub fn describe() -> Kind {
             "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
         ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
-    ];
-    fields.extend(limits("How long one task may run, at most `30d`."));
-    fields.extend([
         with_default(
             "deterministic",
             Type::Boolean,
@@ -165,8 +113,8 @@ pub fn describe() -> Kind {
             "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
         ),
         with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
-        log_limit(),
-    ]);
+    ];
+    fields.extend(TaskOptions::fields());
     Kind {
         name: "command",
         summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",

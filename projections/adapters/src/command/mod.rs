@@ -7,6 +7,7 @@
 pub(crate) mod fields;
 mod grid;
 pub(crate) mod manifest;
+mod options;
 mod path;
 mod pattern;
 mod plan;
@@ -19,15 +20,13 @@ mod tasks;
 mod template;
 pub mod verify;
 
-pub use fields::{
-    LOG_BYTES_DEFAULT, LOG_BYTES_MAX, MEMORY_BYTES_DEFAULT, TASKS_MAX, TIME_LIMIT_MAX, VALUES_MAX, is_name,
-};
+pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use manifest::{INPUTS_MAX, InputFile, MANIFEST_BYTES_MAX};
+pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions};
 pub use path::{PATH_BYTES_MAX, check_path, collision};
 pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
-pub(crate) use spec::duration;
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_result::{
@@ -69,7 +68,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -100,11 +99,12 @@ impl Adapter for Command {
     }
 
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).default_memory_bytes()
+        parse_checked::<Spec>(spec).options.default_memory_bytes()
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
-        parse_checked::<Spec>(spec).policy()
+        let spec: Spec = parse_checked(spec);
+        ExecutionPolicy::of_tasks(spec.options.policy(), spec.deterministic)
     }
 
     fn task_outcome(&self, result: &[u8]) -> TaskOutcome {

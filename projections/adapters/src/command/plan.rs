@@ -160,6 +160,6 @@ pub fn plan(spec: &[u8], more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Plan
     });
     let (digest, _) = blobs.put(&mut parts.chain([program]).map(Ok))?;
     let program = Slice { digest, offset, bytes };
-    let head = PlanHead { program, tasks, log_limit: spec.log_limit, has_outputs: !spec.outputs.is_empty() };
+    let head = PlanHead { program, tasks, log_limit: spec.options.log_limit, has_outputs: !spec.outputs.is_empty() };
     Ok(Plan { shard_count: tasks, body: encode(&(head, layout)), last: true })
 }

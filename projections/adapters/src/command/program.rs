@@ -10,7 +10,6 @@ use crate::encoding;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::DurationMs;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -69,10 +68,6 @@ pub struct Invocation {
     /// The files that the task gets on top of the [`Program::shared_inputs`], sorted by path.
     pub inputs: Vec<InputFile>,
     pub outputs: Vec<Pattern>,
-    pub time_limit: DurationMs,
-    /// In bytes per stream.
-    pub log_limit: u64,
-    pub network: bool,
 }
 
 impl Program {
@@ -143,16 +138,6 @@ impl Program {
         env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
         inputs.sort_by(|a, b| a.path.cmp(&b.path));
         inputs.dedup();
-        let (outputs, Spec { time_limit, log_limit, network, .. }) = (self.tasks.patterns(&values)?, spec);
-        Ok(Invocation {
-            task,
-            argv,
-            env,
-            inputs,
-            outputs,
-            time_limit: *time_limit,
-            log_limit: *log_limit,
-            network: *network,
-        })
+        Ok(Invocation { task, argv, env, inputs, outputs: self.tasks.patterns(&values)? })
     }
 }

@@ -1,18 +1,18 @@
 //! The spec of a command job, and the rules that can be checked without reading its files.
 
 use super::fields;
+use super::options::TaskOptions;
 use crate::faults::Faults;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs};
-use forge_projections::adapter::{ExecutionPolicy, TaskPolicy};
+use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// What to run, and for which parameters. `hub/docs/reference/jobs.md` describes the fields.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Spec {
     pub argv: Vec<String>,
     /// The job has one task for each combination of rows. The last axis varies fastest.
@@ -22,40 +22,10 @@ pub struct Spec {
     pub file_parameters: Vec<String>,
     pub outputs: Vec<String>,
     pub env: BTreeMap<String, String>,
-    /// Written as a string such as `"1h"`.
-    #[serde(with = "duration")]
-    pub time_limit: DurationMs,
-    pub retries: u16,
-    pub max_failures: Option<u64>,
-    /// In bytes.
-    pub max_memory: Option<u64>,
-    pub network: bool,
     pub deterministic: bool,
     pub seed: u64,
-    /// In bytes per stream.
-    pub log_limit: u64,
-}
-
-/// The defaults of all fields. `argv` is empty, which is not valid.
-impl Default for Spec {
-    fn default() -> Spec {
-        Spec {
-            argv: Vec::new(),
-            each: Vec::new(),
-            inputs: None,
-            file_parameters: Vec::new(),
-            outputs: Vec::new(),
-            env: BTreeMap::new(),
-            time_limit: DurationMs(3_600_000),
-            retries: 0,
-            max_failures: None,
-            max_memory: None,
-            network: false,
-            deterministic: false,
-            seed: 0,
-            log_limit: fields::LOG_BYTES_DEFAULT,
-        }
-    }
+    #[serde(flatten)]
+    pub options: TaskOptions,
 }
 
 /// One dimension of the grid of tasks.
@@ -86,17 +56,6 @@ impl Spec {
         let axes = valid["each"].as_array_mut().into_iter().flatten().enumerate();
         let invalid = axes.filter_map(|(at, axis)| complete_axis(axis, at, faults).is_none().then_some(at)).count();
         (invalid == 0).then(|| serde_json::from_value(valid).expect("`Spec` matches its description"))
-    }
-
-    pub(crate) fn policy(&self) -> ExecutionPolicy {
-        let Spec { time_limit, retries, max_failures, max_memory, network, deterministic, .. } = *self;
-        let tasks = TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network };
-        ExecutionPolicy::of_tasks(tasks, deterministic)
-    }
-
-    /// Returns the memory of a task whose job requires none.
-    pub(crate) fn default_memory_bytes(&self) -> u64 {
-        fields::MEMORY_BYTES_DEFAULT.min(self.max_memory.unwrap_or(u64::MAX))
     }
 
     /// Returns the digests of the tables, in the order of `each`.
@@ -146,22 +105,5 @@ impl Axis {
             Axis::Range { from, step, .. } => Some(from.saturating_add_unsigned(row * step).to_string()),
             Axis::Table { .. } => None,
         }
-    }
-}
-
-/// Serializes a duration in the largest unit that divides it.
-pub(crate) mod duration {
-    use crate::fields::duration::{parse, show};
-    use alloc::string::String;
-    use forge_event::DurationMs;
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(duration: &DurationMs, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&show(*duration))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DurationMs, D::Error> {
-        parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }

@@ -1,8 +1,10 @@
-//! Durations as they are written in specs and requests.
+//! Durations as they are written in specs and requests. The module also serves `#[serde(with)]`.
 
 use alloc::format;
 use alloc::string::String;
 use forge_event::DurationMs;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serializer};
 
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
@@ -23,4 +25,12 @@ pub fn show(DurationMs(ms): DurationMs) -> String {
     let (unit, scale) =
         UNITS.into_iter().find(|(_, scale)| ms >= *scale && ms.is_multiple_of(*scale)).unwrap_or(("ms", 1));
     format!("{}{unit}", ms / scale)
+}
+
+pub(crate) fn serialize<S: Serializer>(duration: &DurationMs, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&show(*duration))
+}
+
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DurationMs, D::Error> {
+    parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }

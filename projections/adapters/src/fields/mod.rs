@@ -141,7 +141,36 @@ pub struct Entries {
     pub nullable: bool,
 }
 
+/// Declares a struct together with `fields()`, which returns the [`Field`]s that describe it.
+///
+/// Each field has the form `name: RustType = presence(type)`, optionally followed by `in "unit"`, where `presence` is
+/// [`required`], [`optional`] or [`with_default`]. Its doc comment becomes its description.
+#[macro_export]
+macro_rules! described {
+    ($(#[$meta:meta])* pub struct $type:ident {$(
+        $(#[doc = $doc:literal])* $(#[serde $serde:tt])?
+        $field:ident: $rust:ty = $presence:ident($($argument:expr),+) $(in $unit:literal)?,
+    )*}) => {
+        $(#[$meta])*
+        pub struct $type {
+            $($(#[doc = $doc])* $(#[serde $serde])? pub $field: $rust,)*
+        }
+
+        impl $type {
+            /// Describes the fields, in the order of their declaration.
+            pub fn fields() -> Vec<$crate::fields::Field> {
+                [$($crate::fields::$presence(stringify!($field), $($argument,)+ concat!($($doc),*).trim())$(.unit($unit))?),*].into()
+            }
+        }
+    };
+}
+
 impl Field {
+    /// Returns whether the field's values are [durations](duration).
+    pub fn is_duration(&self) -> bool {
+        matches!(&self.value, Type::Formatted(format) if duration::parse(format.example).is_ok())
+    }
+
     pub fn unit(self, unit: &'static str) -> Field {
         Field { unit, ..self }
     }

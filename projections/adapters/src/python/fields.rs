@@ -1,10 +1,10 @@
 //! The fields of a `python` spec, and their limits.
 
 use super::source::{INLINE_BYTES_MAX, is_inline};
+use crate::command::TaskOptions;
 use crate::command::fields::{self as command, formatted};
-use crate::fields::{Field, Kind, Type, list, optional, required, with_default};
+use crate::fields::{Kind, Type, list, optional, required, with_default};
 use alloc::vec;
-use alloc::vec::Vec;
 use serde_json::json;
 
 /// Maximum number of items in a job.
@@ -65,15 +65,6 @@ fn name() -> Type {
     formatted("1 to 255 bytes long, without control characters", "simulate", keywords, accepts)
 }
 
-/// Returns the settings that mean the same as for a command.
-fn settings() -> Vec<Field> {
-    let mut settings = vec![with_default("env", command::environment(), json!({}), "Environment variables.")];
-    settings.extend(command::limits("How long one call may run, at most `30d`."));
-    settings
-        .extend([with_default("seed", Type::Seed, 0, "Determines each call's `FORGE_SEED`."), command::log_limit()]);
-    settings
-}
-
 pub fn describe() -> Kind {
     let own = [
         required(
@@ -102,11 +93,13 @@ pub fn describe() -> Kind {
             "Pickles of large objects. Other pickles refer to one by a persistent ID, which is its digest.",
         ),
         optional("name", name(), "The function's name, for display."),
+        with_default("env", command::environment(), json!({}), "Environment variables."),
+        with_default("seed", Type::Seed, 0, "Determines each call's `FORGE_SEED`."),
     ];
     Kind {
         name: super::KIND,
         summary: "Calls a Python function once for each item, on warm workers in a sandbox. `hub.map` and `hub.submit` of the `forge_hub` package build this spec.",
-        fields: own.into_iter().chain(settings()).collect(),
+        fields: own.into_iter().chain(TaskOptions::fields()).collect(),
         variants: vec![],
         // `abs` of -3.
         example: json!({

@@ -20,7 +20,7 @@ pub use spec::Spec;
 use crate::canonical::{canonical, parse_checked};
 use crate::command::result::Counter;
 use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
-use crate::command::{self, Command, PACK_BYTES_MAX, TaskResult, Tasks};
+use crate::command::{Command, PACK_BYTES_MAX, TaskResult, Tasks};
 use crate::faults::{Faults, FileFault};
 use crate::{encoding, json};
 use alloc::boxed::Box;
@@ -30,7 +30,7 @@ use alloc::{format, vec};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskOutcome, UploadLimit,
+    SpecFault, TaskOutcome, TaskPolicy, UploadLimit,
 };
 use result::PythonResult;
 use serde::{Deserialize, Serialize};
@@ -60,10 +60,10 @@ struct PlanBody {
 
 impl PlanBody {
     fn new(spec: &[u8], blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-        let Spec { items, batch_size, log_limit, .. } = parse_checked(spec);
+        let Spec { items, batch_size, options, .. } = parse_checked(spec);
         let items = items::count(&items, blobs)?;
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
-        Ok(PlanBody { items, batch_size, log_limit, spec: Digest::of(spec), is_spec_stored })
+        Ok(PlanBody { items, batch_size, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored })
     }
 
     fn of(plan: &[u8]) -> PlanBody {
@@ -95,7 +95,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -137,15 +137,15 @@ impl Adapter for Python {
     }
 
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).settings().default_memory_bytes()
+        parse_checked::<Spec>(spec).options.default_memory_bytes()
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
         let mut software = vec![format!("python-{}", spec.python)];
         software.extend(spec.packages.as_ref().map(|_| UV.into()));
-        let settings = command::Spec { time_limit: spec.task_time_limit(), ..spec.settings() };
-        ExecutionPolicy { software, ..settings.policy() }
+        let tasks = TaskPolicy { time_limit: spec.task_time_limit(), ..spec.options.policy() };
+        ExecutionPolicy { software, ..ExecutionPolicy::of_tasks(tasks, false) }
     }
 
     fn task_outcome(&self, result: &[u8]) -> TaskOutcome {

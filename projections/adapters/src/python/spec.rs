@@ -1,7 +1,7 @@
 //! The spec of a Python job.
 
 use super::source::Source;
-use crate::command::{self, InputFile, TIME_LIMIT_MAX, duration, manifest};
+use crate::command::{self, InputFile, TIME_LIMIT_MAX, TaskOptions, manifest};
 use crate::faults::FileFault;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -27,39 +27,21 @@ pub struct Spec {
     /// The function's name, for display.
     pub name: Option<String>,
     pub env: BTreeMap<String, String>,
-    /// The limit of each call. Written as a string such as `"1h"`.
-    #[serde(with = "duration")]
-    pub time_limit: DurationMs,
-    pub retries: u16,
-    pub max_failures: Option<u64>,
-    /// In bytes.
-    pub max_memory: Option<u64>,
-    pub network: bool,
     pub seed: u64,
-    /// In bytes per stream.
-    pub log_limit: u64,
+    /// Its time limit applies to each call.
+    #[serde(flatten)]
+    pub options: TaskOptions,
 }
 
 impl Spec {
     /// Returns the settings that the job shares with commands, as the spec of a command without arguments.
     pub fn settings(&self) -> command::Spec {
-        let Spec { time_limit, retries, max_failures, max_memory, network, seed, log_limit, .. } = *self;
-        command::Spec {
-            env: self.env.clone(),
-            time_limit,
-            retries,
-            max_failures,
-            max_memory,
-            network,
-            seed,
-            log_limit,
-            ..command::Spec::default()
-        }
+        command::Spec { env: self.env.clone(), seed: self.seed, options: self.options.clone(), ..Default::default() }
     }
 
     /// Returns how long all calls of a task may take together.
     pub fn task_time_limit(&self) -> DurationMs {
-        DurationMs(self.time_limit.0.saturating_mul(self.batch_size.into()).min(TIME_LIMIT_MAX.0))
+        DurationMs(self.options.time_limit.0.saturating_mul(self.batch_size.into()).min(TIME_LIMIT_MAX.0))
     }
 
     /// Returns the files of `modules`, sorted by path. Their paths are safe, and do not collide.

@@ -43,7 +43,8 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     })?;
     ensure(e.requirements.cpus <= SLOTS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
     check_priority(e.priority)?;
-    check_max_attempts(e.limits.max_attempts)?;
+    ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("limits must be sorted and unique"))?;
+    e.limits.0.iter().try_for_each(|(limit, amount)| check_limit(*limit, *amount))?;
     check_verify(e.verify)?;
 
     ensure(e.spec.len() <= INLINE_BYTES_MAX, || {
@@ -89,10 +90,26 @@ fn check_priority(priority: u8) -> Admitted {
     ensure(priority <= 9, || Rejection::out_of_range("/priority", "must be between 0 and 9"))
 }
 
-fn check_max_attempts(count: Option<u16>) -> Admitted {
-    ensure(count.is_none_or(|count| (1..=100).contains(&count)), || {
-        Rejection::out_of_range("/limits/max_attempts", "must be between 1 and 100")
+fn check_limit(limit: JobLimit, amount: u128) -> Admitted {
+    let (min, max) = limit.range().into_inner();
+    ensure((min..=max).contains(&amount), || {
+        Rejection::out_of_range(&format!("/limits/{limit}"), format!("must be between {min} and {max}"))
     })
+}
+
+/// Checks that a job has not already exceeded a new limit.
+fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -> Admitted {
+    let detail = match limit {
+        // What the job paid for discarded stages is no longer part of its hold.
+        JobLimit::MaxCredits if job.hold.is_some_and(|hold| hold.amount.0 > amount) || job.charged > amount => {
+            "is less than the credits already reserved for the job"
+        }
+        JobLimit::Deadline if amount <= u128::from(at.since(job.created_at).0) => {
+            "counts from the job's submission, and would already have passed"
+        }
+        _ => return Ok(()),
+    };
+    Err(Rejection::out_of_range(&format!("/limits/{limit}"), detail))
 }
 
 fn check_verify(verify: Option<Verify>) -> Admitted {
@@ -257,20 +274,10 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
                 label_count -= job.submitted.labels.iter().filter(|(known, _)| known == name).count();
             }
             JobChange::Priority(priority) => check_priority(*priority)?,
-            JobChange::MaxAttempts(count) => check_max_attempts(*count)?,
-            JobChange::MaxCredits(Some(max)) => {
-                // What the job paid for discarded stages is no longer part of its hold.
-                ensure(job.hold.is_none_or(|hold| hold.amount <= *max) && job.charged <= max.0, || {
-                    let detail = "is less than the credits already reserved for the job";
-                    Rejection::out_of_range("/limits/max_credits", detail)
-                })?
+            JobChange::Limit(limit, Some(amount)) => {
+                check_limit(*limit, *amount)?;
+                check_not_exceeded(job, *limit, *amount, at)?;
             }
-            JobChange::Deadline(Some(ms)) => ensure(job.created_at.after(DurationMs(*ms)) > at, || {
-                Rejection::out_of_range(
-                    "/limits/deadline",
-                    "counts from the job's submission, and would already have passed",
-                )
-            })?,
             _ => {}
         }
     }

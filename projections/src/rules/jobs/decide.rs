@@ -38,7 +38,7 @@ pub fn failures(d: &mut Decider<'_>) {
     while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at)
         && !d.is_full()
     {
-        let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms.unwrap_or(0);
+        let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms().unwrap_or(0);
         let detail = alloc::format!("the job did not finish within {limit_ms} ms of its submission");
         fail(d, job, Failure::new(Failure::DEADLINE, detail));
     }

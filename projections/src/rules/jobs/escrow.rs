@@ -55,7 +55,7 @@ impl<'w> Escrow<'w> {
         let (world, id) = (self.world, self.job.project());
         let (project, held) = (&world.tenants[id], self.job.hold.map_or(0, |hold| hold.amount.0));
         let others = [
-            self.job.submitted.limits.max_credits.map(|max| (max.0.saturating_sub(held), Limit::Job(max))),
+            self.job.submitted.limits.max_credits().map(|max| (max.0.saturating_sub(held), Limit::Job(max))),
             project.credits_left_today(world.at).map(|left| (left.0, Limit::Daily)),
             project.quota.credits.map(|max| (max.0.saturating_sub(world.ledger.escrow(id).0), Limit::Quota(max))),
         ];

@@ -43,7 +43,7 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     let reject = |cost, why| reject_total("the job's next stage", cost, why);
 
     let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0);
-    if let Some(max) = job.submitted.limits.max_credits.filter(|max| total > *max) {
+    if let Some(max) = job.submitted.limits.max_credits().filter(|max| total > *max) {
         return reject_total("the stages planned so far", total, format!("limits.max_credits is {max}"));
     }
     check_accumulator_quota(world, job)?;
@@ -115,7 +115,7 @@ pub fn refresh_job(world: &mut World, id: JobId) {
 /// Returns whether funding a job's current stage, or its next task, would exceed its `max_credits`.
 fn exceeds_own_limit(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
-    let Some(max) = job.submitted.limits.max_credits else { return false };
+    let Some(max) = job.submitted.limits.max_credits() else { return false };
     match Escrow::of(world, id) {
         Some(escrow) => escrow.shortfall(1) > 0 && escrow.hold_for_one() > max,
         None => stage_price(world, id).is_some_and(|price| job.hold.map_or(0, |hold| hold.amount.0) + price.0 > max.0),

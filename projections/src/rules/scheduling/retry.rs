@@ -59,7 +59,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     };
     let permanent = reported.as_ref().filter(is_permanent);
     // A client that sets its own limit of attempts wants to hear about any failure.
-    let own_limit = job.submitted.limits.max_attempts;
+    let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
     let is_exhausted = !is_excused(reason)
         && attempts >= own_limit.unwrap_or(ATTEMPTS_MAX)
         && (own_limit.is_some() || is_widely_tried(world, id, first));

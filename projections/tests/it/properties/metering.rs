@@ -37,7 +37,7 @@ pub fn check(world: &World) {
             assert!(escrow >= needed, "{id} has {escrow} in escrow for tasks that may cost {needed}");
         }
         assert_eq!(hold.amount.0, job.charged + escrow, "the hold of {id}");
-        assert!(job.submitted.limits.max_credits.is_none_or(|max| hold.amount <= max), "{id} exceeds its limit");
+        assert!(job.submitted.limits.max_credits().is_none_or(|max| hold.amount <= max), "{id} exceeds its limit");
     }
 }
 

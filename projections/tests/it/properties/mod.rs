@@ -80,8 +80,8 @@ impl Driver {
                 job.verify = modes[usize::from(priority) % modes.len()];
                 job.priority = priority;
                 job.allow_wait = wait;
-                job.limits.max_attempts = attempts.map(u16::from);
-                job.limits.deadline_ms = deadline.map(|ms| 1 + u64::from(ms));
+                job.limits.set(JobLimit::MaxAttempts, attempts.map(u128::from));
+                job.limits.set(JobLimit::Deadline, deadline.map(|ms| 1 + u128::from(ms)));
                 job.requirements.cpu_class = (class % 3 == 0).then(|| "avx512".into());
                 job.requirements.gpu = (class % 5 == 0).then(|| "any:2".into());
                 if class % 7 < 3 {
@@ -189,12 +189,12 @@ impl Driver {
                 retry.into_iter().collect()
             }
             Action::Change { job, what, value } => {
-                let number = u64::from(value);
+                let number = u128::from(value);
                 let change = match what % 8 {
                     0 => JobChange::Priority(value % 10),
-                    1 => JobChange::Deadline((value > 50).then_some(number * 300)),
-                    2 => JobChange::MaxCredits((value > 50).then_some(Credits(u128::from(value) * 200_000))),
-                    3 => JobChange::MaxAttempts((value > 50).then_some(1 + u16::from(value % 4))),
+                    1 => JobChange::Limit(JobLimit::Deadline, (value > 50).then_some(number * 300)),
+                    2 => JobChange::Limit(JobLimit::MaxCredits, (value > 50).then_some(number * 200_000)),
+                    3 => JobChange::Limit(JobLimit::MaxAttempts, (value > 50).then_some(1 + number % 4)),
                     _ => JobChange::Paused(value % 2 == 0),
                 };
                 let changed = |job| JobChanged { job, changes: vec![change], reason: None };

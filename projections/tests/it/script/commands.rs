@@ -99,16 +99,10 @@ impl Runner {
                 self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
             }
             [verb @ ("pause" | "resume" | "set"), job] => {
-                let numbered = |name, change: fn(u64) -> JobChange| {
-                    command.options.get(name).map(|number| change(number.parse().unwrap()))
-                };
-                let deadline =
-                    command.options.get("deadline").map(|time| JobChange::Deadline(Some(milliseconds(time))));
-                let max = command.options.get("max").map(|max| JobChange::MaxCredits(Some(credits(max))));
+                let priority = command.options.get("priority").map(|n| JobChange::Priority(n.parse().unwrap()));
+                let limits = limits(command).0.into_iter().map(|(limit, amount)| JobChange::Limit(limit, Some(amount)));
                 let paused = (verb != "set").then_some(JobChange::Paused(verb == "pause"));
-                let priority = numbered("priority", |n| JobChange::Priority(n as u8));
-                let attempts = numbered("attempts", |n| JobChange::MaxAttempts(Some(n as u16)));
-                let changes = [priority, max, deadline, attempts, paused].into_iter().flatten().collect();
+                let changes = priority.into_iter().chain(limits).chain(paused).collect();
                 self.hub.api_fact(JobChanged { job: self.jobs[job], changes, reason: command.text("reason") })
             }
             [verb @ ("quarantine" | "release" | "remove"), agent] => {
@@ -295,9 +289,7 @@ impl Runner {
             let as_of = EventIndex(command.number("as_of", self.hub.leader.head.events));
             job.reuses = Some(Reuse { job: earlier, pending: self.hub.rows.pending(earlier, shards), as_of });
         }
-        job.limits.max_credits = command.options.get("max").map(|m| credits(m));
-        job.limits.deadline_ms = command.options.get("deadline").map(|d| milliseconds(d));
-        job.limits.max_attempts = command.options.get("attempts").map(|n| n.parse().unwrap());
+        job.limits = limits(command);
         job.requirements = Requirements {
             cpu_class: command.text("cpu"),
             gpu: command.text("gpu"),
@@ -320,4 +312,12 @@ impl Runner {
         let addresses = Addresses::default();
         NodeAdmitted { node, invite: Some(invite), addresses, public_key }.into()
     }
+}
+
+fn limits(command: &Command<'_>) -> Limits {
+    let mut limits = Limits::default();
+    limits.set(JobLimit::MaxCredits, command.options.get("max").map(|max| credits(max).0));
+    limits.set(JobLimit::Deadline, command.options.get("deadline").map(|time| milliseconds(time).into()));
+    limits.set(JobLimit::MaxAttempts, command.options.get("attempts").map(|count| count.parse().unwrap()));
+    limits
 }

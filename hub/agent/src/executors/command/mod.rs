@@ -83,7 +83,7 @@ impl Commands {
         if let Some((_, workspace, _)) = self.idle.take(|(known, ..)| known == key) {
             return Ok(workspace);
         }
-        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().network);
+        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().options.network);
         let inputs = SharedInputs { files: program.shared_inputs(), writable_folders: &key.writable_folders };
         self.sandboxes.workspace(key.limits, access, inputs, host)
     }
@@ -131,11 +131,11 @@ impl Executor for Commands {
         let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
         let program = self.program(&payload.program, host)?;
         let invocation = program.invocation(payload.task, host.blobs())?;
-        let sandboxes = &self.sandboxes;
-        sandboxes.check_network(invocation.network)?;
+        let (sandboxes, options) = (&self.sandboxes, &program.spec().options);
+        sandboxes.check_network(options.network)?;
         sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
-        let limits = sandboxes.limits(reserved, Duration::from_millis(invocation.time_limit.0));
+        let limits = sandboxes.limits(reserved, Duration::from_millis(options.time_limit.0));
         let key = Key {
             job: lease.job,
             program: payload.program,
@@ -148,7 +148,7 @@ impl Executor for Commands {
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
         let process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
-        let logs = attempt_of(host)?.capture(invocation.log_limit);
+        let logs = attempt_of(host)?.capture(options.log_limit);
         let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));

@@ -187,7 +187,8 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
-        let (mut deadline, mut note) = (Instant::now() + Duration::from_millis(self.spec.time_limit.0), Vec::new());
+        let (mut deadline, mut note) =
+            (Instant::now() + Duration::from_millis(self.spec.options.time_limit.0), Vec::new());
         let (status, mut bytes) = loop {
             let (tag, bytes) = process.header(deadline, &mut self.capture)?;
             match tag {
@@ -282,7 +283,7 @@ impl<'a> Batch<'a> {
                     Outcome::Signalled(signal) => format!("killed by signal {signal}"),
                     Outcome::Timeout if process.job.is_none() => format!("no reply in {} s", START_TIME_MAX.as_secs()),
                     Outcome::Timeout => {
-                        format!("stopped at its time limit of {} s", self.spec.time_limit.0 as f64 / 1000.0)
+                        format!("stopped at its time limit of {} s", self.spec.options.time_limit.0 as f64 / 1000.0)
                     }
                     Outcome::OutOfMemory => {
                         let limit = self.capture.host.resources().memory_bytes;

@@ -75,7 +75,7 @@ impl Calls {
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
-        let mut access = sandboxes.access(None, gpus.devices(), spec.network);
+        let mut access = sandboxes.access(None, gpus.devices(), spec.options.network);
         access.readable.extend(interpreter.readable.iter().cloned());
         let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new() };
         // Each call has a time limit of its own.
@@ -106,9 +106,9 @@ impl Executor for Calls {
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, host)?;
-        self.sandboxes.check_network(spec.network)?;
+        self.sandboxes.check_network(spec.options.network)?;
         let attempt = attempt_of(host)?;
-        let (lease, logs) = (attempt.lease(), attempt.capture(spec.log_limit));
+        let (lease, logs) = (attempt.lease(), attempt.capture(spec.options.log_limit));
         let purpose = Purpose { placement: attempt.placement(), reserved: host.resources(), spec: spec.clone() };
         let scratch_bytes = self.sandboxes.limits(purpose.reserved, Duration::MAX).scratch_bytes.unwrap_or(u64::MAX);
         let value_bytes_max =

@@ -36,8 +36,8 @@ impl Purpose {
         let owner = |purpose: &Purpose| (purpose.placement.incarnation, purpose.placement.project, purpose.reserved);
         let (a, b) = (&self.spec, &other.spec);
         owner(self) == owner(other)
-            && (&a.python, &a.packages, a.modules, &a.env, a.network)
-                == (&b.python, &b.packages, b.modules, &b.env, b.network)
+            && (&a.python, &a.packages, a.modules, &a.env, a.options.network)
+                == (&b.python, &b.packages, b.modules, &b.env, b.options.network)
     }
 }
 

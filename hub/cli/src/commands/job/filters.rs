@@ -2,10 +2,10 @@
 
 use crate::arguments::time::time;
 use crate::session::client::{encode, path};
-use crate::submission::job_options;
 use crate::terminal::fail::Failure;
 use clap::Args;
 use forge_event::Timestamp;
+use std::collections::BTreeMap;
 
 #[derive(Args, Default, PartialEq)]
 pub struct Filters {
@@ -38,7 +38,12 @@ pub struct Filters {
 impl Filters {
     /// Appends the filters to the query of `base`.
     pub fn apply(&self, base: &str) -> Result<String, Failure> {
-        let mut labels = job_options::labels(&self.labels)?;
+        let mut labels = BTreeMap::new();
+        for pair in &self.labels {
+            let invalid = || Failure::usage(format!("invalid label `{pair}`; expected KEY=VALUE"));
+            let (name, value) = pair.split_once('=').ok_or_else(invalid)?;
+            labels.insert(name.to_owned(), value.to_owned());
+        }
         labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [

@@ -148,9 +148,10 @@ pub enum Verb {
         reason: Option<String>,
     },
     /// Change the name, labels, priority or limits of an active job
-    #[command(
-        after_help = "Examples:\n  forge job set last --priority 9\n  forge job set j1842 --deadline 4h --label team=ocean"
-    )]
+    #[command(after_help = "Examples:
+  forge job set last --priority 9
+  forge job set j1842 --deadline 4h --label team=ocean
+  forge job set j1842 --max-credits none    removes the limit")]
     Set {
         /// Job ID, name prefix, or `last`
         id: String,

@@ -1,14 +1,14 @@
 //! The command line of `forge run`.
 
-use crate::jobs::tasks::{Resources, size};
+use crate::arguments::flags::Flags;
 use crate::submission::after::After;
-use crate::submission::job_options::JobOptions;
 use crate::terminal::output::Format;
-use bytesize::ByteSize;
 use clap::{ArgAction, Args};
+use forge_adapters::command::TaskOptions;
+use forge_api::submit::JobRequest;
 use std::path::PathBuf;
 
-const TASK: &str = "Each task";
+const TASK: &str = "The tasks";
 const JOB: &str = "The job";
 
 const HELP: &str = "{about}
@@ -29,7 +29,7 @@ A task sees only its inputs and the programs installed on the agent. If its last
 object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
 {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
 values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
-By default, a task has 1 core, 1 GiB of memory, 1 hour and no network.
+By default, a task has 1 core, 1 GiB of memory and no network. Without --each, logs keep 256 MiB.
 
 {all-args}{after-help}
 ";
@@ -76,25 +76,13 @@ pub struct Run {
     help: Option<bool>,
 
     #[command(flatten, next_help_heading = TASK)]
-    pub resources: Resources,
-    /// Run a task that is out of memory again with twice as much, up to this
-    #[arg(long, value_name = "SIZE", value_parser = size, help_heading = TASK)]
-    pub max_memory: Option<ByteSize>,
-    /// Run a task that fails up to this many more times [default: 0]
-    #[arg(long, value_name = "N", help_heading = TASK)]
-    pub retries: Option<u16>,
+    pub task: Flags<TaskOptions>,
     /// Set an environment variable, or pass on your own (repeatable)
     #[arg(long, value_name = "NAME[=VALUE]", help_heading = TASK)]
     pub env: Vec<String>,
     /// Read stdin to its end, and pass it to the program
     #[arg(long, help_heading = TASK)]
     pub stdin: bool,
-    /// Allow network access
-    #[arg(long, help_heading = TASK)]
-    pub network: bool,
-    /// How much of stdout and of stderr to keep [default: 1MiB, or 256MiB without --each]
-    #[arg(long, value_name = "SIZE", help_heading = TASK)]
-    pub log_limit: Option<ByteSize>,
     /// Derive each task's {seed} from this number [default: 0]
     #[arg(long, value_name = "N", help_heading = TASK)]
     pub seed: Option<u64>,
@@ -104,11 +92,8 @@ pub struct Run {
 
     #[command(flatten, next_help_heading = JOB)]
     pub after: After,
-    /// Stop once this many tasks have failed
-    #[arg(long, value_name = "N", help_heading = JOB)]
-    pub max_failures: Option<u64>,
     #[command(flatten, next_help_heading = JOB)]
-    pub job: JobOptions,
+    pub job: Flags<JobRequest>,
 
     /// The program and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND", hide = true)]

@@ -5,17 +5,17 @@ use super::inputs::{self, Inputs};
 use super::options::Run;
 use super::upload::{self, Blobs};
 use crate::arguments::each::Each;
-use crate::submission::submit::without_unset;
+use crate::arguments::flags;
 use crate::terminal::fail::{Failure, USAGE};
-use crate::terminal::output::{self, Format, join, to_json};
+use crate::terminal::output::{self, Format, join};
 use bytes::Bytes;
 use clap::ValueEnum;
-use forge_adapters::command::{self, Axis, Spec, Table};
+use forge_adapters::command::{self, Axis, Spec, Table, TaskOptions};
 use forge_api::dependency::DependencyRequest;
-use forge_api::submit::JobRequest;
+use forge_api::fields::Request as _;
 use forge_event::ProjectId;
 use forge_projections::FieldFault;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A longer list of values travels as a table, because the size of a spec is limited.
@@ -74,8 +74,8 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
         spec.argv.splice(..0, ["sh".into(), "-c".into(), format!("exec \"$@\" < {STDIN}"), "sh".into()]);
     }
-    let mut body = body(options, after)?;
-    body["spec"] = to_json(&spec);
+    let mut body = json!({"kind": command::KIND, "name": default_name(&options.command), "spec": spec, "after": after});
+    forge_api::change::merge(&mut body, &options.job.given);
     let checked = forge_api::submit::read(&body, ProjectId::default(), &forge_adapters::Registry);
     checked.map_err(|faults| rejected(options, faults))?;
 
@@ -179,8 +179,10 @@ impl Grid {
 }
 
 fn spec(options: &Run, grid: &Grid) -> Result<Spec, Failure> {
-    let default = Spec::default();
-    let log_limit = if options.each.is_empty() { command::LOG_BYTES_MAX } else { default.log_limit };
+    let mut task = options.task.given.clone();
+    if options.each.is_empty() && task["log_limit"].is_null() {
+        task["log_limit"] = command::LOG_BYTES_MAX.into();
+    }
     Ok(Spec {
         argv: options.command.clone(),
         each: grid.axes.clone(),
@@ -188,14 +190,9 @@ fn spec(options: &Run, grid: &Grid) -> Result<Spec, Failure> {
         file_parameters: grid.file_parameters.clone(),
         outputs: options.outputs.clone(),
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
-        time_limit: options.resources.time_limit().unwrap_or(default.time_limit),
-        retries: options.retries.unwrap_or(default.retries),
-        max_failures: options.max_failures,
-        max_memory: options.max_memory.map(|size| size.as_u64()),
-        network: options.network,
         deterministic: options.deterministic,
-        seed: options.seed.unwrap_or(default.seed),
-        log_limit: options.log_limit.map_or(log_limit, |size| size.as_u64()),
+        seed: options.seed.unwrap_or_default(),
+        options: TaskOptions::read(&task).map_err(|faults| rejected(options, faults))?,
     })
 }
 
@@ -223,14 +220,6 @@ fn escape_braces(text: &str) -> String {
     escaped
 }
 
-/// Returns the request without its spec.
-fn body(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Value, Failure> {
-    let request = options.job.request(options.resources.requirements())?;
-    let name = request.name.clone().or_else(|| default_name(&options.command));
-    let request = JobRequest { kind: command::KIND.into(), name, after, ..request };
-    Ok(without_unset(to_json(&request)).unwrap_or_default())
-}
-
 /// Names a job after the start of its command, so that it can be told from others in a list.
 fn default_name(command: &[String]) -> Option<String> {
     let line = forge_api::text::clean(&command.join(" "), usize::MAX);
@@ -254,17 +243,10 @@ fn rejected(options: &Run, faults: Vec<FieldFault>) -> Failure {
 fn option_at(options: &Run, pointer: &str) -> String {
     let mut names = pointer.split('/').skip_while(|name| matches!(*name, "" | "spec" | "requirements" | "limits"));
     let (field, index) = (names.next().unwrap_or("argv"), names.next().and_then(|index| index.parse::<usize>().ok()));
-    let option = match field {
-        "argv" => return "the command".into(),
-        "inputs" | "file_parameters" => "input".into(),
-        "outputs" | "labels" | "regions" => field.trim_end_matches('s').into(),
-        "mem_bytes_min" => "memory".into(),
-        "scratch_bytes_min" => "disk".into(),
-        _ => field.replace('_', "-"),
-    };
     match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
         Some(each) => format!("`--each {}`", forge_adapters::faults::excerpt(each)),
-        None => format!("`--{option}`"),
+        None if field == "argv" => "the command".into(),
+        None => format!("`--{}`", flags::name(field)),
     }
 }
 
@@ -273,7 +255,6 @@ mod tests {
     use super::*;
     use crate::commands::args::{Cli, Command};
     use clap::Parser;
-    use serde_json::json;
 
     fn prepared(line: &str) -> Result<Prepared, String> {
         let cli = Cli::try_parse_from(["forge", "run"].into_iter().chain(line.split(' '))).expect(line);
@@ -304,6 +285,7 @@ mod tests {
             ("--each a=1 --each a=2 -- true", "`--each a=2`: "),
             ("--output ../x -- true", "`--output`: "),
             ("--output json -- true", "names a file"),
+            ("--retries 70000 -- true", "`--retries`: "),
             ("--priority 10 -- true", "`--priority`: "),
             ("--each f=Cargo.toml,nothing --input {f} -- true", "row 2 of `f`: cannot read"),
             ("--input {f} -- true", "no table or list"),

@@ -86,7 +86,7 @@ async fn follow(session: &Session, options: &Run, id: &str, save: Option<Save>) 
         save.finish(id)?;
     }
     let code = exit_code(&job, &task)?;
-    let expects_repeats = options.retries.is_some() || options.max_memory.is_some();
+    let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
     // A pipeline must not take a damaged result for a good one.
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {

@@ -124,7 +124,7 @@ fn larger_limits(job: &Job, tasks: &[Task]) -> String {
         Cause::OutOfMemory => Some(format!(" --memory {}", size(task.memory_limit_bytes?))),
         Cause::OutOfDisk => Some(format!(" --disk {}", size(job.shard_resources?.scratch_bytes))),
         Cause::Timeout => {
-            let ms = command_output::settings(job)?.time_limit.0;
+            let ms = command_output::settings(job)?.options.time_limit.0;
             let doubled = humantime::format_duration(Duration::from_millis(ms.saturating_mul(2)));
             Some(format!(" --time-limit {}", doubled.to_string().replace(' ', "")))
         }
@@ -146,7 +146,8 @@ mod tests {
     #[test]
     fn retry_doubles_the_limits_that_were_exceeded() {
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
-        let spec = Spec { time_limit: DurationMs(45 * 60_000), ..Spec::default() };
+        let mut spec = Spec::default();
+        spec.options.time_limit = DurationMs(45 * 60_000);
         (job.kind, job.request) = (KIND.into(), json!({"spec": spec}).as_object().cloned());
         let task = |cause| Task { cause: Some(cause), memory_limit_bytes: Some(1 << 30), ..Task::default() };
         let tasks = [Cause::Timeout, Cause::Exit, Cause::OutOfMemory].map(task);

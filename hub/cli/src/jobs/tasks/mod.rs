@@ -4,14 +4,12 @@ mod failures;
 mod folder;
 mod log_reader;
 pub mod logs;
-mod resources;
 mod rows;
 mod save;
 mod table;
 
 pub use failures::{diagnose, fix};
 pub use log_reader::LogReader;
-pub use resources::{Resources, size};
 pub use save::{Existing, Save};
 pub use table::print as print_rows;
 

@@ -10,10 +10,11 @@ use crate::charts::{Stretch, lane};
 use crate::components::{Properties, link, sentence};
 use crate::result_table::View;
 use crate::session::Session;
-use forge_adapters::command::{Axis, Spec};
+use forge_adapters::command::{Axis, Spec, TaskOptions};
+use forge_adapters::fields::Field;
 use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
-use forge_api::readable::{self, about, binary_bytes, grouped, shell_word, span};
+use forge_api::readable::{self, about, grouped, shell_word};
 use forge_api::task::{Task, TaskSummary};
 use forge_api::{Code, Problem, text};
 use maud::{Markup, html};
@@ -152,19 +153,19 @@ impl<'j> Command<'j> {
             let text = shown(&lines.join("\n"));
             (!lines.is_empty()).then(|| html! { @for line in text.lines() { code { (line) } br; } })
         };
-        let yes_or_no = |value: bool| readable::value(&json!(value));
         let packages = self.python.as_ref().and_then(|python| lines(python.packages.clone()?));
-        rows.add_if_some("packages", packages)
-            .add("time_limit", span(spec.time_limit.0))
-            .add("retries", spec.retries)
-            .add_if_some("max_failures", spec.max_failures.map(grouped))
-            .add_if_some("max_memory", spec.max_memory.map(binary_bytes))
+        let options = json!(spec.options);
+        let add_option = |rows: Properties, field: &Field| {
+            let value = Some(&options[field.name]).filter(|value| !value.is_null());
+            rows.add_if_some(field.name, value.map(|value| readable::field(field, value)))
+        };
+        TaskOptions::fields()
+            .iter()
+            .fold(rows.add_if_some("packages", packages), add_option)
             .add_if_some("outputs", lines(spec.outputs.clone()))
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
-            .add("network", yes_or_no(spec.network))
-            .add_if_some("deterministic", self.python.is_none().then(|| yes_or_no(spec.deterministic)))
+            .add_if_some("deterministic", self.python.is_none().then(|| readable::value(&spec.deterministic.into())))
             .add("seed", spec.seed)
-            .add("log_limit", binary_bytes(spec.log_limit))
     }
 }
 

@@ -4,13 +4,13 @@ use crate::components::confirmation;
 use crate::form::{Form, GIB};
 use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
 use forge_adapters::fields::duration;
-use forge_api::change::{LimitsChangeRequest, RetryRequest};
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{binary_bytes, counted, span};
 use forge_api::task::{Cause, FailureGroup};
 use forge_api::{Code, Problem};
 use forge_event::DurationMs;
 use maud::{Markup, html};
+use serde_json::{Value, json};
 
 /// A limit of each task, as a field of the form.
 struct Limit {
@@ -47,16 +47,16 @@ impl<'j> Retry<'j> {
             }
         };
         let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
-        let longer = Some(DurationMs((spec.time_limit.0 * 2).min(TIME_LIMIT_MAX.0)));
-        let longer = longer.filter(|longer| is_exceeded(Cause::Timeout) && *longer != spec.time_limit);
+        let longer = Some(DurationMs((spec.options.time_limit.0 * 2).min(TIME_LIMIT_MAX.0)));
+        let longer = longer.filter(|longer| is_exceeded(Cause::Timeout) && *longer != spec.options.time_limit);
         let time = Limit {
             cause: Cause::Timeout,
             name: "time_limit",
             label: "Time limit",
-            value: duration::show(longer.unwrap_or(spec.time_limit)),
+            value: duration::show(longer.unwrap_or(spec.options.time_limit)),
             raised_to: longer.map(|limit| format!("a time limit of {}", span(limit.0))),
         };
-        let memory = (memory, spec.max_memory.unwrap_or(0));
+        let memory = (memory, spec.options.max_memory.unwrap_or(0));
         let memory = size(Cause::OutOfMemory, "mem_bytes_min", "Memory (GiB)", "of memory", memory);
         let scratch =
             size(Cause::OutOfDisk, "scratch_bytes_min", "Scratch space (GiB)", "of scratch space", (scratch, 0));
@@ -109,23 +109,18 @@ impl<'j> Retry<'j> {
 ///
 /// # Errors
 /// If a size is not a positive number. The API checks the rest.
-pub fn request(form: &Form) -> Result<RetryRequest, Problem> {
-    let mut requirements = serde_json::Map::new();
+pub fn request(form: &Form) -> Result<Value, Problem> {
+    let mut patch = json!({"limits": form.limits(), "failed_only": form.find("failed_only").is_some()});
     for (name, label) in [("mem_bytes_min", "memory"), ("scratch_bytes_min", "scratch space")] {
         let Some(text) = form.non_empty(name) else { continue };
         let invalid =
             || Problem::new(Code::InvalidRequest, format!("{label} must be a number of GiB above 0, not `{text:.40}`"));
-        requirements.insert(name.into(), form.gib(name).filter(|bytes| *bytes > 0).ok_or_else(invalid)?.into());
+        patch["requirements"][name] = form.gib(name).filter(|bytes| *bytes > 0).ok_or_else(invalid)?.into();
     }
-    let [max_credits, deadline] = ["max_credits", "deadline"].map(|name| form.non_empty(name).map(Some));
-    let has_limits = max_credits.is_some() || deadline.is_some();
-    Ok(RetryRequest {
-        limits: has_limits.then_some(Some(LimitsChangeRequest { max_credits, deadline, max_attempts: None })),
-        requirements: Some(requirements).filter(|requirements| !requirements.is_empty()),
-        time_limit: form.non_empty("time_limit"),
-        failed_only: form.find("failed_only").map(|_| true),
-        ..RetryRequest::default()
-    })
+    if let Some(limit) = form.non_empty("time_limit") {
+        patch["time_limit"] = limit.into();
+    }
+    Ok(patch)
 }
 
 #[cfg(test)]
@@ -133,7 +128,6 @@ mod tests {
     use super::*;
     use forge_api::resources::Resources;
     use forge_event::{JobId, JobSubmitted, Timestamp};
-    use serde_json::json;
 
     #[test]
     fn only_exceeded_limits_are_doubled() {
@@ -143,10 +137,11 @@ mod tests {
             let group =
                 FailureGroup { cause, exit_code: None, signal: None, count: 1, detail: String::new(), tasks: vec![] };
             let fields = Retry::new(&job, spec, &[group]).limits.map(|limit| (limit.name.to_string(), limit.value));
-            let request = json!(request(&Form(fields.into())).expect("valid form"));
+            let request = request(&Form(fields.into())).expect("valid form");
             (request["requirements"].clone(), request["time_limit"].clone())
         };
-        let spec = Spec { max_memory: Some(400 << 20), ..Spec::default() };
+        let mut spec = Spec::default();
+        spec.options.max_memory = Some(400 << 20);
         assert_eq!(suggested(&spec, Cause::OutOfMemory), (json!({"mem_bytes_min": 800 << 20}), json!("1h")));
         assert_eq!(suggested(&spec, Cause::Timeout), (json!({"mem_bytes_min": 100 << 20}), json!("2h")));
     }

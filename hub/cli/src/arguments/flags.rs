@@ -1,0 +1,216 @@
+//! The options of jobs and tasks as flags, generated from the descriptions of the REST API's request bodies.
+//!
+//! A flag only converts its value to JSON. Ranges are checked along with the rest of the request.
+
+use crate::terminal::output::{self, shell_word};
+use bytesize::ByteSize;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use forge_adapters::fields::{Field, Presence, Type, duration};
+use forge_api::fields::Request;
+use forge_api::readable::binary_bytes;
+use forge_event::{DurationMs, Gpus};
+use serde_json::{Value, json};
+use std::marker::PhantomData;
+
+/// The fields that commands set themselves, because they need the hub or do not apply to every command.
+const WITHOUT_FLAG: [&str; 8] =
+    ["kind", "spec", "after", "inputs", "failed_only", "verify", "shard_cells", "expect_plan"];
+/// A smaller reservation is a size whose unit was forgotten.
+const RESERVATION_BYTES_MIN: u64 = 1_000_000;
+
+/// One flag for each field of the request `R`, including those of nested objects.
+pub struct Flags<R> {
+    /// An object with the fields whose flags were given.
+    pub given: Value,
+    request: PhantomData<R>,
+}
+
+/// Returns the name of the flag that sets a field.
+pub fn name(field: &str) -> String {
+    match field {
+        "inputs" | "file_parameters" => "input".into(),
+        "outputs" | "labels" | "regions" => field.trim_end_matches('s').into(),
+        "mem_bytes_min" => "memory".into(),
+        "scratch_bytes_min" => "disk".into(),
+        _ => field.replace('_', "-"),
+    }
+}
+
+/// Formats the `fields` of an object as flags, omitting defaults other than durations.
+pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
+    let flag = |field: &Field| match (&object[field.name], &field.presence) {
+        (Value::Null, _) => None,
+        (value, Presence::Default(default)) if value == default && !field.is_duration() => None,
+        (Value::Bool(true), _) => Some(format!("--{}", name(field.name))),
+        (value, _) => Some(format!("--{} {}", name(field.name), shell_word(&written(field, value)))),
+    };
+    fields.iter().filter_map(flag).collect()
+}
+
+fn written(field: &Field, value: &Value) -> String {
+    let bytes = value.as_u64().filter(|_| field.unit == "bytes");
+    bytes.map_or_else(|| output::text(value), |bytes| binary_bytes(bytes).replace(' ', ""))
+}
+
+#[derive(Clone)]
+struct Flag {
+    name: String,
+    /// The nested object that has the field.
+    object: Option<&'static str>,
+    field: Field,
+    /// Whether the flag removes an entry from a map.
+    removes: bool,
+}
+
+fn flags(description: Type, object: Option<&'static str>) -> Vec<Flag> {
+    let Type::Object(fields) = description else { return Vec::new() };
+    let of_field = |field: Field| {
+        let flag = Flag { name: name(field.name), object, field, removes: false };
+        match &flag.field.value {
+            Type::Object(_) => flags(flag.field.value, Some(flag.field.name)),
+            Type::Map(entries) if entries.nullable => {
+                vec![flag.clone(), Flag { name: format!("remove-{}", flag.name), removes: true, ..flag }]
+            }
+            _ => vec![flag],
+        }
+    };
+    fields.into_iter().filter(|field| !WITHOUT_FLAG.contains(&field.name)).flat_map(of_field).collect()
+}
+
+impl Flag {
+    fn into_argument(self) -> Arg {
+        let Flag { name, object, field, removes } = &self;
+        let mut help = match removes {
+            true => format!("Remove one of the {}", field.name),
+            false => field.description.split(". ").next().unwrap_or_default().trim_end_matches('.').to_owned(),
+        };
+        let mut argument = Arg::new(name).long(name);
+        let (value_name, hint) = match &field.value {
+            Type::Boolean => ("", String::new()),
+            Type::Map(_) => (if *removes { "K" } else { "K=V" }, " (repeatable)".into()),
+            Type::List(..) => ("NAME", " (repeatable)".into()),
+            Type::Enum(values) => ("NAME", format!(": {}", values.join(", "))),
+            _ if name == "gpu" => ("GPU", ", or a count".into()),
+            _ if field.is_duration() => ("DURATION", ", e.g. 90s or 2h".into()),
+            _ if field.unit == "bytes" => ("SIZE", if self.is_reservation() { ", e.g. 4GiB" } else { "" }.into()),
+            _ if field.unit == "credits" => ("CREDITS", String::new()),
+            Type::Integer(_) => ("N", String::new()),
+            _ => ("TEXT", String::new()),
+        };
+        help += &hint;
+        if let Presence::Default(default @ (Value::Number(_) | Value::String(_))) = &field.presence {
+            help += &format!(" [default: {}]", written(field, default));
+        }
+        if *object == Some("requirements") {
+            argument = argument.help_heading("Requirements");
+        }
+        argument = match (&field.value, name.as_str()) {
+            (Type::Boolean, _) => argument.action(ArgAction::Set).num_args(0).default_missing_value("true"),
+            (Type::Map(_) | Type::List(..), _) => argument.action(ArgAction::Append),
+            (_, "memory") => argument.alias("mem"),
+            (_, "gpu") => argument.alias("gpus"),
+            _ => argument,
+        };
+        argument
+            .help(help)
+            .value_names((!value_name.is_empty()).then_some(value_name))
+            .value_parser(move |text: &str| self.parse(text))
+    }
+
+    fn is_reservation(&self) -> bool {
+        self.name == "disk" || self.name.ends_with("memory")
+    }
+
+    fn parse(&self, text: &str) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(match &self.field.value {
+            _ if text == "none" && self.object == Some("limits") => Value::Null,
+            Type::Boolean => true.into(),
+            Type::Map(_) if self.removes => json!({text: null}),
+            Type::Map(_) => text.split_once('=').map(|(key, value)| json!({key: value})).ok_or("expected KEY=VALUE")?,
+            Type::List(..) => json!([text]),
+            Type::Integer(_) if self.field.unit == "bytes" => match text.parse::<ByteSize>()?.as_u64() {
+                ..RESERVATION_BYTES_MIN if self.is_reservation() => {
+                    return Err("expected at least 1MB, with a unit such as MiB or GiB".into());
+                }
+                bytes => bytes.into(),
+            },
+            Type::Integer(_) => text.parse::<u64>()?.into(),
+            _ if self.name == "gpu" && text.parse::<u32>().is_ok() => format!("{}:{text}", Gpus::ANY).into(),
+            // The hub accepts only one unit, so `1h30m` becomes `90m`.
+            _ if self.field.is_duration() && duration::parse(text).is_err() => {
+                duration::show(DurationMs(humantime::parse_duration(text)?.as_millis().try_into()?)).into()
+            }
+            _ => text.into(),
+        })
+    }
+}
+
+impl<R: Request> Args for Flags<R> {
+    fn augment_args(command: Command) -> Command {
+        command.args(flags(R::describe(), None).into_iter().map(Flag::into_argument))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<R: Request> FromArgMatches for Flags<R> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut flags = Flags { given: json!({}), request: PhantomData };
+        flags.update_from_arg_matches(matches).map(|()| flags)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for Flag { name, object, field, .. } in flags(R::describe(), None) {
+            for value in matches.get_many::<Value>(&name).into_iter().flatten().cloned() {
+                let path = object.into_iter().chain([field.name]);
+                match (path.fold(&mut self.given, |parent, key| &mut parent[key]), value) {
+                    (Value::Array(items), Value::Array(more)) => items.extend(more),
+                    (Value::Object(entries), Value::Object(more)) => entries.extend(more),
+                    (slot, value) => *slot = value,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::command::TaskOptions;
+    use forge_api::change::{ChangeRequest, RetryRequest};
+
+    fn given<R: Request>(line: &str) -> Result<Value, clap::Error> {
+        let command = Flags::<R>::augment_args(Command::new("forge").no_binary_name(true));
+        Ok(Flags::<R>::from_arg_matches(&command.try_get_matches_from(line.split(' '))?)?.given)
+    }
+
+    #[test]
+    fn patch_contains_only_the_given_options() {
+        assert_eq!(given::<ChangeRequest>("--priority 7").expect("valid"), json!({"priority": 7}));
+        assert_eq!(
+            given::<ChangeRequest>("--name none --label a=b --remove-label c --deadline none --max-credits 5")
+                .expect("valid"),
+            json!({"name": "none", "labels": {"a": "b", "c": null}, "limits": {"deadline": null, "max_credits": "5"}})
+        );
+    }
+
+    #[test]
+    fn values_are_converted_to_the_syntax_of_the_hub() {
+        let body = given::<RetryRequest>("--region eu --region us --mem 2MB --gpus 2 --time-limit 1h30m --network");
+        let requirements = json!({"regions": ["eu", "us"], "mem_bytes_min": 2_000_000, "gpu": "any:2"});
+        assert_eq!(body.expect("valid"), json!({"requirements": requirements, "time_limit": "90m", "network": true}));
+        for line in ["--memory 8", "--label a", "--deadline 5", "--retries many"] {
+            assert!(given::<RetryRequest>(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn options_are_shown_as_they_were_given() {
+        let line = "--time-limit 1h --max-memory 4GiB --network";
+        let options = TaskOptions::read(&given::<TaskOptions>(line).expect("valid flags")).expect("valid options");
+        assert_eq!(show(&TaskOptions::fields(), &json!(options)).join(" "), line);
+    }
+}

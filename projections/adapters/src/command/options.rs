@@ -1,0 +1,64 @@
+//! The options of every job with tasks, be they commands or Python calls.
+
+use super::fields::{TASKS_MAX, formatted};
+use crate::faults::Faults;
+use crate::fields::{Type, duration};
+use alloc::vec::Vec;
+use forge_event::DurationMs;
+use forge_projections::adapter::TaskPolicy;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// Maximum of [`TaskOptions::time_limit`].
+pub const TIME_LIMIT_MAX: DurationMs = DurationMs(30 * 86_400_000);
+/// Maximum of [`TaskOptions::log_limit`].
+pub const LOG_BYTES_MAX: u64 = 256 << 20;
+/// The memory of a task whose job requires none.
+const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
+
+crate::described! {
+    /// How tasks run, as opposed to what they compute.
+    ///
+    /// Each field is part of both kinds' specs and of a retry's body, is a flag of `forge run` and `forge job retry`, and
+    /// is shown with the job. The first sentence of its description is the flag's help.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+    pub struct TaskOptions {
+        /// How long one task may run. For Python, it applies to each call. At most `30d`.
+        #[serde(with = "duration")]
+        time_limit: DurationMs = with_default(time_limit(), "1h"),
+        /// How many times a task that fails is run again.
+        retries: u16 = with_default(Type::Integer(0..=20), 0),
+        /// Stop the job once this many tasks have failed. By default, all tasks run.
+        max_failures: Option<u64> = optional(Type::Integer(1..=TASKS_MAX)),
+        /// Run a task that is out of memory again with twice as much, up to this limit.
+        max_memory: Option<u64> = optional(Type::Integer(1..=1 << 50)) in "bytes",
+        /// Allow network access. The job then runs only on agents whose owner allows it too.
+        network: bool = with_default(Type::Boolean, false),
+        /// How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.
+        log_limit: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
+    }
+}
+
+fn time_limit() -> Type {
+    let accepts = |text: &str| duration::parse(text).is_ok_and(|limit| (1..=TIME_LIMIT_MAX.0).contains(&limit.0));
+    formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
+}
+
+impl Default for TaskOptions {
+    fn default() -> TaskOptions {
+        Type::Object(TaskOptions::fields()).read(&json!({}), &mut Faults::default()).expect("no option is required")
+    }
+}
+
+impl TaskOptions {
+    /// Returns the options that the hub's rules enforce.
+    pub(crate) fn policy(&self) -> TaskPolicy {
+        let TaskOptions { time_limit, retries, max_failures, max_memory, network, .. } = *self;
+        TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network }
+    }
+
+    /// Returns the memory of a task whose job requires none.
+    pub(crate) fn default_memory_bytes(&self) -> u64 {
+        MEMORY_BYTES_DEFAULT.min(self.max_memory.unwrap_or(u64::MAX))
+    }
+}
