@@ -10,25 +10,29 @@ pub fn job_row(job: &Job) -> String {
     let labels = job.labels.iter().map(|(name, value)| format!("{name}={value}"));
     let result = job.result.as_ref();
     let number = |number: Option<f64>| number.map(|number| number.to_string()).unwrap_or_default();
-    let cells = [
-        cell(&job.id),
-        cell(job.name.as_deref().unwrap_or_default()),
-        cell(&job.kind),
-        cell(job.state.name()),
-        cell(result.and_then(|result| result.summary.as_deref()).unwrap_or_default()),
-        number(result.and_then(|result| result.value)),
-        number(result.and_then(|result| result.standard_error)),
-        cell(&job.credits.spent),
-        cell(&job.created_at),
-        cell(&job.updated_at),
-        cell(job.ended_at.as_deref().unwrap_or_default()),
-        cell(&labels.collect::<Vec<_>>().join(" ")),
-    ];
-    cells.join(",") + "\n"
+    line([
+        &*job.id,
+        job.name.as_deref().unwrap_or_default(),
+        &job.kind,
+        job.state.name(),
+        result.and_then(|result| result.summary.as_deref()).unwrap_or_default(),
+        &number(result.and_then(|result| result.value)),
+        &number(result.and_then(|result| result.standard_error)),
+        &job.credits.spent,
+        &job.created_at,
+        &job.updated_at,
+        job.ended_at.as_deref().unwrap_or_default(),
+        &labels.collect::<Vec<_>>().join(" "),
+    ])
+}
+
+/// Formats cells as one line, including its line break.
+pub fn line(cells: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    cells.into_iter().map(|text| cell(text.as_ref())).collect::<Vec<_>>().join(",") + "\n"
 }
 
 /// Quotes a cell where necessary, and escapes values that a spreadsheet would evaluate as a formula.
-pub fn cell(text: &str) -> String {
+fn cell(text: &str) -> String {
     let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
     let guard = if is_formula { "'" } else { "" };
     match text.contains([',', '"', '\n', '\r']) || !guard.is_empty() {

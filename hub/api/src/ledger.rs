@@ -63,9 +63,7 @@ impl Statement {
                 Some(&entry.amount),
                 entry.balance.as_ref(),
             ];
-            let cells = cells.map(|cell| cell.map_or_else(String::new, |text| csv::cell(text)));
-            lines.push_str(&cells.join(","));
-            lines.push('\n');
+            lines += &csv::line(cells.map(|cell| cell.map_or("", String::as_str)));
         }
         lines
     }

@@ -2,8 +2,8 @@
 //!
 //! A sweep has no state of its own. It consists of the jobs whose [`LABEL`] is its ID.
 
-use crate::csv;
 use crate::job::{Job, JobError, JobState};
+use crate::table::Table;
 use crate::{schema, text};
 use forge_event::{Credits, JobSubmitted};
 use serde::{Deserialize, Serialize};
@@ -146,28 +146,10 @@ impl Sweep {
         self.by_state.iter().filter(|(state, _)| !state.is_final()).map(|(_, count)| count).sum()
     }
 
-    /// Returns the heading of a result's column, which differs from its name only if a parameter has that name too.
-    pub fn result_heading(&self, name: &str) -> String {
-        if self.parameters.iter().any(|parameter| parameter == name) { format!("result.{name}") } else { name.into() }
-    }
-
     /// Formats the table as CSV, with numbers at full precision.
     pub fn to_csv(&self) -> String {
-        fn line(cells: impl Iterator<Item = String>) -> String {
-            cells.map(|cell| csv::cell(&cell)).collect::<Vec<_>>().join(",") + "\n"
-        }
-        let results = self.results.iter().map(|name| self.result_heading(name));
-        let heading = ["job".into()].into_iter().chain(self.parameters.iter().cloned()).chain(["state".into()]);
-        let mut text = line(heading.chain(results).chain(["credits", "elapsed_ms", "error"].map(String::from)));
-        for row in &self.rows {
-            let params = self.parameters.iter().map(|name| row.params.get(name).cloned());
-            let results = self.results.iter().map(|name| row.results.get(name).map(ToString::to_string));
-            let error = row.error.as_ref().map(|error| error.code.clone()).or(row.recalled.then(|| "recalled".into()));
-            let rest = [Some(row.credits_spent.clone()), row.elapsed_ms.map(|ms| ms.to_string()), error];
-            let cells = [Some(row.job.clone())].into_iter().chain(params).chain([Some(row.state.name().into())]);
-            text += &line(cells.chain(results).chain(rest).map(Option::unwrap_or_default));
-        }
-        text
+        let table = Table::of_sweep(self);
+        table.csv_heading() + &table.csv_rows(&self.rows)
     }
 }
 

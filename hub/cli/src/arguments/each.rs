@@ -1,6 +1,7 @@
 //! The values of `--each`, which `forge run` and `forge submit` share. Several of them form a grid.
 
-use crate::terminal::fail::Failure;
+use crate::terminal::fail::{Failure, USAGE};
+use forge_adapters::command::{Axis, Table};
 use std::io::Read;
 use std::path::Path;
 
@@ -13,14 +14,12 @@ const FORMS: &str = "use FILE.csv, NAME=A,B,C, NAME=1..100, NAME=0..1..0.25 or '
 /// One dimension of a grid.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Each {
-    /// `rate=0.01,0.02`, `rate=0..1..0.25`, or `line=-` for the lines of stdin.
-    Values { name: String, values: Vec<String> },
-    /// `seed=1..100` or `seed=0..100..5`, with `from <= to` and `step >= 1`. Both ends are inclusive.
-    Range { name: String, from: i64, to: i64, step: i64 },
+    /// `rate=0.01,0.02`, `seed=1..100`, `rate=0..1..0.25`, or `line=-` for the lines of stdin.
+    Inline(Axis),
     /// `scan=@scans/*.tif` or `scan=@scans`: local paths in name order. `case=@cases/*/` matches folders.
     Files { name: String, paths: Vec<String> },
     /// `params.csv`, or `-` for stdin. Each column is a parameter.
-    Table { source: String, csv: Vec<u8> },
+    Table { source: String, csv: Vec<u8>, table: Table },
 }
 
 impl Each {
@@ -30,18 +29,21 @@ impl Each {
     /// A usage error with the fix.
     pub fn parse(text: &str) -> Result<Each, Failure> {
         let invalid = |(detail, fix): Invalid| Failure::usage(format!("`--each {text}`: {detail}")).with_fix(fix);
-        parse(text).map_err(invalid)
+        if let Some((name, values)) = text.split_once('=').filter(|_| !Path::new(text).is_file()) {
+            return parameter(name.into(), values).map_err(invalid);
+        }
+        let (source, csv) = (if text == "-" { "stdin" } else { text }, read(text).map_err(invalid)?);
+        let table = Table::parse(&csv).map_err(|fault| {
+            Failure::new(USAGE, fault.code, format!("{source}: {}", fault.detail)).with_fix(fault.fix)
+        })?;
+        Ok(Each::Table { source: source.into(), csv, table })
     }
 }
 
 /// What is wrong, and the fix.
 type Invalid = (String, String);
 
-fn parse(text: &str) -> Result<Each, Invalid> {
-    let Some((name, values)) = text.split_once('=').filter(|_| !Path::new(text).is_file()) else {
-        return Ok(Each::Table { source: if text == "-" { "stdin" } else { text }.into(), csv: read(text)? });
-    };
-    let name = name.to_owned();
+fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
     if name.is_empty() {
         return Err(("the parameter has no name".into(), FORMS.into()));
     }
@@ -50,13 +52,13 @@ fn parse(text: &str) -> Result<Each, Invalid> {
         return Ok(Each::Files { name, paths: matches(Path::new(pattern)).map_err(|detail| (detail, fix.into()))? });
     }
     if values == "-" {
-        return Ok(Each::Values { name, values: lines(read("-")?)? });
+        return Ok(Each::Inline(Axis::Values { name, values: lines(read("-")?)? }));
     }
     if values.contains('*') && matches(Path::new(values)).is_ok() {
         return Err(("a file pattern must start with `@`".into(), format!("use `--each '{name}=@{values}'`")));
     }
     if let Some(Range { from, to, step, decimals: 0, width: 0 }) = Range::parse(values)? {
-        return Ok(Each::Range { name, from, to, step });
+        return Ok(Each::Inline(Axis::Range { name, from, to, step: step.unsigned_abs() }));
     }
     let mut listed = Vec::new();
     for item in split(values) {
@@ -67,7 +69,7 @@ fn parse(text: &str) -> Result<Each, Invalid> {
         }
         check_count(listed.len())?;
     }
-    Ok(Each::Values { name, values: listed })
+    Ok(Each::Inline(Axis::Values { name, values: listed }))
 }
 
 fn check_count(count: usize) -> Result<(), Invalid> {
@@ -207,14 +209,14 @@ mod tests {
 
     fn values(text: &str) -> String {
         match Each::parse(text).expect(text) {
-            Each::Values { values, .. } => values.join(" "),
+            Each::Inline(Axis::Values { values, .. }) => values.join(" "),
             other => panic!("{text} is {other:?}"),
         }
     }
 
     #[test]
     fn integer_range_is_not_listed() {
-        let range = |from, to, step| Each::Range { name: "n".into(), from, to, step };
+        let range = |from, to, step| Each::Inline(Axis::Range { name: "n".into(), from, to, step });
         assert_eq!(Each::parse("n=1..1e7").expect("a range"), range(1, 10_000_000, 1));
         assert_eq!(Each::parse("n=-10..10..5").expect("a range"), range(-10, 10, 5));
     }

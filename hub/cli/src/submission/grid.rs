@@ -3,11 +3,11 @@
 use crate::arguments::each::Each;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
-use forge_adapters::command::Table;
+use forge_adapters::command::{Axis, Grid, Table};
 use forge_api::readable::grouped;
 use forge_api::sweep::{PARAMETER_PREFIX, SIZE_MAX};
+use forge_event::Digest;
 use forge_event::limits::NAME_BYTES_MAX;
-use std::collections::BTreeSet;
 use std::fmt;
 
 /// The varied fields of one job, with their values as in `KEY=VALUE`. An empty value leaves the field at its default.
@@ -45,45 +45,31 @@ impl fmt::Display for Combination {
 /// # Errors
 /// A usage error if an axis is invalid, a field is varied twice, or there are more than [`SIZE_MAX`] combinations.
 pub fn combinations(each: &[String]) -> Result<Vec<Combination>, Failure> {
-    let (mut grid, mut names) = (vec![Combination::default()], BTreeSet::new());
+    let (mut axes, mut tables) = (Vec::new(), Vec::new());
     for text in each {
-        let rows = rows(Each::parse(text)?)?;
-        if let Some((name, _)) = rows.iter().take(1).flatten().find(|(name, _)| !names.insert(name.clone())) {
-            return Err(Failure::usage(format!("`{name}` is varied more than once")));
-        }
-        if grid.len() * rows.len() > SIZE_MAX {
-            let detail = format!("with `--each {text}`, the sweep exceeds {} jobs", grouped(SIZE_MAX as u64));
-            return Err(Failure::usage(detail).with_fix("use fewer values, or split it into several sweeps"));
-        }
-        let product =
-            grid.iter().flat_map(|outer| rows.iter().map(|row| Combination([&outer.0[..], &row[..]].concat())));
-        grid = product.collect();
+        axes.push(match Each::parse(text)? {
+            Each::Inline(axis) => axis,
+            Each::Files { name, paths } => {
+                Axis::Values { name, values: paths.iter().map(|path| format!("@{path}")).collect() }
+            }
+            Each::Table { csv, table, .. } => {
+                tables.push(table);
+                Axis::Table { table: Digest::of(&csv) }
+            }
+        });
     }
-    Ok(grid)
-}
-
-/// Returns the rows of an axis. Of one that is too long, it returns just enough to tell.
-fn rows(each: Each) -> Result<Vec<Vec<(String, String)>>, Failure> {
-    fn column(name: &str, values: impl Iterator<Item = String>) -> Vec<Vec<(String, String)>> {
-        values.take(SIZE_MAX + 1).map(|value| vec![(name.to_owned(), value)]).collect()
+    let grid = Grid::new(&axes, &tables, Table::headings);
+    if let Some((_, name)) = grid.duplicates().next() {
+        return Err(Failure::usage(format!("`{name}` is varied more than once")));
     }
-    Ok(match each {
-        Each::Values { name, values } => column(&name, values.into_iter()),
-        Each::Range { name, from, to, step } => {
-            column(&name, (from..=to).step_by(step as usize).map(|n| n.to_string()))
-        }
-        Each::Files { name, paths } => column(&name, paths.iter().map(|path| format!("@{path}"))),
-        Each::Table { source, csv } => {
-            let table = Table::parse(&csv)
-                .map_err(|fault| Failure::usage(format!("{source}: {}", fault.detail)).with_fix(fault.fix))?;
-            let row = |at: usize| -> Vec<(String, String)> {
-                // A first column without a heading is a data frame's index.
-                let cells = table.headings().iter().zip(table.row(at)).filter(|(name, _)| !name.is_empty());
-                cells.map(|(name, value)| (name.clone(), value.trim().to_owned())).collect()
-            };
-            (0..table.row_count().min(SIZE_MAX + 1)).map(row).collect()
-        }
-    })
+    if grid.count() > SIZE_MAX as u64 {
+        let detail =
+            format!("with {} combinations, the sweep exceeds {} jobs", grouped(grid.count()), grouped(SIZE_MAX as u64));
+        return Err(Failure::usage(detail).with_fix("use fewer values, or split it into several sweeps"));
+    }
+    // A first column without a heading is a data frame's index.
+    let field = |(name, value): (&String, String)| (!name.is_empty()).then(|| (name.clone(), value.trim().to_owned()));
+    Ok((0..grid.count()).map(|index| Combination(grid.combination(index).filter_map(field).collect())).collect())
 }
 
 #[cfg(test)]

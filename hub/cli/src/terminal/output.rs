@@ -4,7 +4,6 @@
 //! everything but the output that `forge run` [relays](relay) passes through [`escaped`].
 
 use super::stdio;
-use comfy_table::{ContentArrangement, Table, presets};
 use forge_api::csv;
 use forge_api::task_log::LogStream;
 use forge_api::text::is_control;
@@ -13,8 +12,12 @@ use serde::Serialize;
 use serde_json::Value;
 use std::borrow::{Borrow, Cow};
 use std::io::{ErrorKind, IsTerminal};
+use unicode_width::UnicodeWidthStr;
 
 pub use forge_api::readable::shell_word;
+
+/// A longer cell does not widen its column.
+const COLUMN_WIDTH_MAX: usize = 100;
 
 /// The output format selected with `-o`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
@@ -231,7 +234,7 @@ pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize
         Format::Json => return json(document),
         Format::Ndjson => return rows.iter().for_each(json),
         Format::Id => cells.filter_map(|mut cells| cells.next()).collect(),
-        Format::Csv => std::iter::once(csv_line(headings.map(str::to_lowercase))).chain(cells.map(csv_line)).collect(),
+        Format::Csv => return out(&(csv::line(headings.map(str::to_lowercase)) + &join(cells, "", csv::line))),
         Format::Table | Format::Wide => table_lines(headings, cells),
     };
     out(&lines.iter().map(|line| format!("{line}\n")).collect::<String>());
@@ -242,17 +245,19 @@ pub fn table_lines<'h, R: Iterator<Item = String>>(
     heading: impl Iterator<Item = &'h str>,
     rows: impl Iterator<Item = R>,
 ) -> Vec<String> {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(heading);
-    for row in rows {
-        table.add_row(row.map(|cell| escaped_line(&cell)));
-    }
-    table.to_string().lines().map(|line| line.trim_end().to_owned()).collect()
+    align(std::iter::once(heading.map(String::from).collect()).chain(rows.map(Iterator::collect)), &mut Vec::new())
 }
 
-fn csv_line(cells: impl Iterator<Item = String>) -> String {
-    cells.map(|text| csv::cell(&text)).collect::<Vec<_>>().join(",")
+/// Escapes cells and pads them to the `widths` of their columns, which it increases as necessary.
+pub fn align(rows: impl Iterator<Item = Vec<String>>, widths: &mut Vec<usize>) -> Vec<String> {
+    let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escaped_line(cell)).collect()).collect();
+    for row in &rows {
+        widths.resize(widths.len().max(row.len()), 0);
+        widths.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.width().clamp(*width, COLUMN_WIDTH_MAX));
+    }
+    let padded =
+        |(cell, width): (&String, &usize)| format!(" {cell}{} ", " ".repeat(width.saturating_sub(cell.width())));
+    rows.iter().map(|row| join(row.iter().zip(&*widths), "", padded).trim_end().to_owned()).collect()
 }
 
 /// Prints a single object, with one line per column.
@@ -315,6 +320,12 @@ pub fn state_with_symbol(state: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_take_two_cells() {
+        let rows = ["東京", "Rio"].map(|city| [city, city].map(String::from).into_iter());
+        assert_eq!(table_lines(["A", "B"].into_iter(), rows.into_iter()), [" A     B", " 東京  東京", " Rio   Rio"]);
+    }
 
     #[test]
     fn control_characters_are_escaped() {

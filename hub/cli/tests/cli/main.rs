@@ -484,4 +484,9 @@ fn files_keep_their_names() {
     let output = std::fs::read(home.path("out/C.npy")).expect("the output has its name");
     let blob = home.json(&["blob", "stat", &forge_event::Digest::of(&output).to_string()]);
     assert_eq!((&blob["name"], &blob["media_type"]), (&json!("C.npy"), &json!("application/x-npy")));
+
+    home.run(&["job", "result", "last", "--save", &home.path("out")]).with(0);
+    std::fs::write(home.path("out/C.npy"), "edited").expect("the file is written");
+    home.run(&["job", "result", "last", "--save", &home.path("out")]).with(1).and_error("different contents");
+    assert_eq!(std::fs::read(home.path("out/C.npy")).expect("the file is kept"), b"edited");
 }

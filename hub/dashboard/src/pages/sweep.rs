@@ -6,15 +6,16 @@ use crate::components::{Properties, confirmation, link, page_header, percent_bar
 use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::result_table::plot::{POINTS_MAX, Sample};
-use crate::result_table::{Cell, Column, PAGE_SIZE, Role, Row, Table, View, state_tabs};
+use crate::result_table::{Cell, Columns, PAGE_SIZE, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState};
-use forge_api::readable::{counted, credits, grouped, rounded};
+use forge_api::readable::{counted, credits, grouped};
 use forge_api::requests::ReasonRequest;
 use forge_api::sweep::{self, Sweep, SweepRow};
+use forge_api::table::{self, Column};
 use forge_api::{Code, Problem};
 use forge_event::Scope;
 use futures::future::try_join_all;
@@ -50,7 +51,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         span { "Varies " (sweep.parameters.join(", ")) }
         (link(&with_query("/jobs", [("search", &*format!("{}={id}", sweep::LABEL))]), "View in job list"))
     };
-    let (title, columns) = (format!("Sweep {id}"), columns(&sweep));
+    let (title, columns) = (format!("Sweep {id}"), Columns::new(table::Table::of_sweep(&sweep)));
     let main = html! {
         (page_header(&title, Some(details), actions(&session, &sweep, &view)))
         div #progress class="progress" {
@@ -135,56 +136,37 @@ pub async fn csv(session: Session, Path(id): Path<String>) -> PageResult {
     Ok(files::csv(&format!("{id}.csv"), sweep.to_csv().into()))
 }
 
-fn columns(sweep: &Sweep) -> Vec<Column> {
-    let parameters = sweep.parameters.iter().map(|name| {
-        let mut values = sweep.rows.iter().filter_map(|row| row.params.get(name));
-        let is_numeric = values.all(|value| Cell::text(value).number.is_some());
-        Column::new(Role::Parameter, format!("params.{name}"), name, is_numeric)
-    });
-    let result =
-        |name: &String| Column::new(Role::Result, format!("results.{name}"), &sweep.result_heading(name), true);
-    let measurements = [Column::measurement("elapsed", "Duration", "s"), Column::measurement("credits", "Credits", "")];
-    parameters.chain(sweep.results.iter().map(result)).chain(measurements).collect()
-}
-
-fn row(sweep: &Sweep, job: &SweepRow) -> Row {
-    let parameter = |name: &String| job.params.get(name).map_or_else(Cell::default, |value| Cell::text(value));
-    let result = |name: &String| {
-        let number = job.results.get(name).copied();
-        Cell { text: number.map(rounded).unwrap_or_default(), number }
-    };
-    let spent = Cell { text: credits(&job.credits_spent), number: job.credits_spent.parse().ok() };
-    let cells = sweep.parameters.iter().map(parameter).chain(sweep.results.iter().map(result));
+fn row(columns: &Columns<SweepRow>, job: &SweepRow) -> Row {
     Row {
         id: job.job.clone(),
         url: format!("/jobs/{}", job.job),
         state: if job.recalled { "recalled" } else { job.state.name() },
         note: job.error.as_ref().map(|error| error.detail.clone()).filter(|detail| !detail.is_empty()),
-        cells: cells.chain([Cell::duration(job.elapsed_ms), spent]).collect(),
+        cells: columns.cells(job),
     }
 }
 
-fn plot(sweep: &Sweep, columns: &[Column], view: &View) -> Markup {
+fn plot(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
     let succeeded = || sweep.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
-    let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(sweep, job)).collect();
+    let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
     let all = counted(succeeded().count() as u64, "succeeded job");
     let description = match succeeded().count() > POINTS_MAX {
         true => format!("The first {} of {all}.", grouped(POINTS_MAX as u64)),
         false => format!("All {all}."),
     };
-    Sample { noun: "job", columns, rows: &rows, description }.section(view)
+    Sample { noun: "job", columns: &columns.all, rows: &rows, description }.section(view)
 }
 
 /// The API returns a sweep whole, so it is filtered, sorted and paged here. A page is named by its first row.
-fn table(sweep: &Sweep, columns: &[Column], view: &View) -> Markup {
+fn table(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
     let matching = sweep.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
-    let mut rows: Vec<Row> = matching.map(|job| row(sweep, job)).collect();
-    sort(&mut rows, columns, view);
+    let mut rows: Vec<Row> = matching.map(|job| row(columns, job)).collect();
+    sort(&mut rows, &columns.all, view);
     let first = view.page.parse::<usize>().unwrap_or(0).min(rows.len());
     let end = (first + PAGE_SIZE).min(rows.len());
     let table = Table {
         noun: "job",
-        columns,
+        columns: &columns.all,
         rows: &rows[first..end],
         is_sortable: true,
         total: Some(rows.len() as u64),
@@ -223,7 +205,7 @@ mod tests {
 
     #[test]
     fn numbers_are_sorted_by_value_and_missing_values_come_last() {
-        let columns = [Column::new(Role::Parameter, "params.n".into(), "n", false)];
+        let columns = [Column::new(table::Role::Parameter, "params.n".into(), "n", false)];
         let sorted = |order: &str| {
             let mut rows = ["", "10", "many", "9"].map(|text| Row { cells: vec![Cell::text(text)], ..Row::default() });
             let view = serde_json::from_value(serde_json::json!({"sort": "params.n", "order": order}));

@@ -8,6 +8,7 @@ use crate::api::with_query;
 use crate::components::{MISSING, label, link, status};
 use forge_adapters::command::number;
 use forge_api::readable::{self, grouped};
+use forge_api::table::{self, Column, Role};
 use forge_api::text;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -68,32 +69,21 @@ impl View {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
-    Parameter,
-    /// Something that the computation returned.
-    Result,
-    /// Something that the hub recorded, such as the duration.
-    Measurement,
+/// The columns that follow the ID and the state of each row.
+pub struct Columns<R> {
+    table: table::Table<R>,
+    pub all: Vec<Column>,
 }
 
-pub struct Column {
-    /// Names the column in URLs.
-    pub key: String,
-    pub label: String,
-    /// The unit of its cells' numbers; may be empty.
-    pub unit: &'static str,
-    pub role: Role,
-    pub is_numeric: bool,
-}
-
-impl Column {
-    pub fn new(role: Role, key: String, name: &str, is_numeric: bool) -> Column {
-        Column { key, label: Cell::text(name).text, unit: "", role, is_numeric }
+impl<R> Columns<R> {
+    pub fn new(table: table::Table<R>) -> Columns<R> {
+        let table = table.filter(|column| column.role != Role::Status);
+        let all = table.columns().map(|column| Column { label: Cell::text(&column.label).text, ..column.clone() });
+        Columns { all: all.collect(), table }
     }
 
-    pub fn measurement(key: &str, label: &str, unit: &'static str) -> Column {
-        Column { unit, ..Column::new(Role::Measurement, key.into(), label, true) }
+    pub fn cells(&self, row: &R) -> Vec<Cell> {
+        self.table.cells(row).map(|cell| cell.map(Cell::of).unwrap_or_default()).collect()
     }
 }
 
@@ -112,18 +102,18 @@ impl Cell {
         Cell { text: text::clean(written, CELL_BYTES_MAX) + ellipsis, number: number(written) }
     }
 
-    pub fn json(value: &Value) -> Cell {
-        match value {
-            Value::Null => Cell::default(),
-            Value::Number(number) => Cell { text: readable::value(value), number: number.as_f64() },
-            Value::String(text) => Cell::text(text),
-            other => Cell::text(&other.to_string()),
-        }
-    }
-
-    /// Returns the cell of a column in seconds.
-    pub fn duration(ms: Option<u64>) -> Cell {
-        ms.map_or_else(Cell::default, |ms| Cell { text: readable::span(ms), number: Some(ms as f64 / 1000.0) })
+    fn of(cell: table::Cell) -> Cell {
+        let number = match &cell {
+            table::Cell::Json(value @ Value::Number(_)) => {
+                return Cell { text: readable::value(value), number: value.as_f64() };
+            }
+            table::Cell::Result(number) => return Cell { text: readable::rounded(*number), number: Some(*number) },
+            table::Cell::DurationMs(ms) => Some(*ms as f64 / 1000.0),
+            table::Cell::Bytes(bytes) => Some(*bytes as f64 / f64::from(1 << 20)),
+            table::Cell::Credits(amount) => amount.parse().ok(),
+            _ => return Cell::text(&cell.readable()),
+        };
+        Cell { text: cell.readable(), number }
     }
 }
 

@@ -1,11 +1,13 @@
-//! Checks a spec against its tables and input files, for every task, in time linear in the lengths of the axes.
+//! The grid of a job's tasks or of a sweep's jobs.
+//!
+//! A spec is checked against its tables and input files for every task, in time linear in the lengths of the axes.
 
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
 use super::manifest::{self, InputFile};
 use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
-use super::tasks::{Extent, Layout, Parameter, number, task_seed};
+use super::tasks::{Extent, Layout, Parameter, coordinates, number, task_seed};
 use super::template::{Source, Template, Unknown, Values};
 use crate::faults::{Faults, excerpt, suggestion};
 use crate::results::format::grouped;
@@ -64,10 +66,61 @@ impl Dimension<'_> {
     }
 }
 
-struct Grid<'a> {
-    spec: &'a Spec,
+/// The cartesian product of some axes, in which the last one varies fastest.
+pub struct Grid<'a> {
     dimensions: Vec<Dimension<'a>>,
     names: Vec<String>,
+}
+
+impl<'a> Grid<'a> {
+    /// Pairs each [`Axis::Table`] with the next of `tables`. `names_of` returns the parameters of a table.
+    ///
+    /// # Panics
+    /// If there are too few tables.
+    pub fn new(axes: &'a [Axis], tables: &'a [Table], names_of: fn(&Table) -> &[String]) -> Grid<'a> {
+        let (mut tables, mut dimensions, mut names) = (tables.iter(), Vec::new(), Vec::new());
+        for axis in axes {
+            let first = names.len();
+            let (table, rows) = match axis.inline() {
+                Some((name, rows)) => {
+                    names.push(name.into());
+                    (None, rows)
+                }
+                None => {
+                    let table = tables.next().expect("every table has been read");
+                    names.extend_from_slice(names_of(table));
+                    (Some(table), table.row_count() as u64)
+                }
+            };
+            dimensions.push(Dimension { axis, table, rows, parameters: first..names.len() });
+        }
+        Grid { dimensions, names }
+    }
+
+    /// Returns the number of combinations, saturating on overflow.
+    pub fn count(&self) -> u64 {
+        self.dimensions.iter().map(|dimension| dimension.rows).fold(1, u64::saturating_mul)
+    }
+
+    /// Returns each axis that repeats a parameter of an earlier one, by position, with the name of that parameter.
+    pub fn duplicates(&self) -> impl Iterator<Item = (usize, &String)> {
+        self.dimensions.iter().enumerate().filter_map(|(at, Dimension { parameters, .. })| {
+            let is_repeated = |name: &&String| !name.is_empty() && self.names[..parameters.start].contains(name);
+            Some((at, self.names[parameters.clone()].iter().find(is_repeated)?))
+        })
+    }
+
+    /// Returns the name and the value of each parameter in one combination, counted from 0.
+    pub fn combination(&self, index: u64) -> impl Iterator<Item = (&String, String)> {
+        let rows = coordinates(index, self.dimensions.iter().map(|dimension| dimension.rows));
+        self.names.iter().zip(self.dimensions.iter().zip(rows).flat_map(|(dimension, row)| dimension.row(row)))
+    }
+}
+
+/// Checks the parts of a spec that depend on its grid.
+struct Checker<'a> {
+    spec: &'a Spec,
+    grid: &'a Grid<'a>,
     blobs: &'a dyn Blobs,
 }
 
@@ -80,7 +133,9 @@ pub(super) fn check(
     blobs: &dyn Blobs,
 ) -> Result<Layout, Vec<SpecFault>> {
     let mut faults = Faults::default();
-    let grid = Grid::new(spec, tables, blobs, &mut faults);
+    let grid = Grid::new(&spec.each, tables, Table::columns);
+    let checker = Checker { spec, grid: &grid, blobs };
+    checker.check_axes(&mut faults);
     if !faults.is_empty() {
         return Err(faults.into_vec());
     }
@@ -91,9 +146,9 @@ pub(super) fn check(
     if spec.argv.first().is_none_or(String::is_empty) {
         faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
     }
-    (0..spec.file_parameters.len()).for_each(|at| grid.check_file_parameter(at, files, &mut faults));
-    let is_distinct = (0..spec.outputs.len()).map(|at| grid.check_output(at, &mut faults) == Some(true)).collect();
-    let first = grid.first_task();
+    (0..spec.file_parameters.len()).for_each(|at| checker.check_file_parameter(at, files, &mut faults));
+    let is_distinct = (0..spec.outputs.len()).map(|at| checker.check_output(at, &mut faults) == Some(true)).collect();
+    let first = checker.first_task();
     let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
     if let Err(detail) = check_globs(&Vec::from_iter(spec.outputs.iter().filter_map(pattern))) {
         faults.add("/spec/outputs", "globs-too-long", detail, "use fewer or shorter globs, or name their folder");
@@ -108,38 +163,22 @@ fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> O
     parsed.map_err(|Unknown { detail, fix }| faults.add(pointer, "unknown-placeholder", detail, &fix)).ok()
 }
 
-impl<'a> Grid<'a> {
-    fn new(spec: &'a Spec, tables: &'a [Table], blobs: &'a dyn Blobs, faults: &mut Faults) -> Grid<'a> {
-        let (mut tables, mut dimensions, mut names) = (tables.iter(), Vec::new(), Vec::<String>::new());
-        for (at, axis) in spec.each.iter().enumerate() {
-            let first = names.len();
-            let (table, rows) = match axis.inline() {
-                Some((name, rows)) => {
-                    names.push(name.into());
-                    (None, rows)
-                }
-                None => {
-                    let table = tables.next().expect("every table of the spec has been read");
-                    names.extend_from_slice(table.columns());
-                    (Some(table), table.row_count() as u64)
-                }
-            };
-            if let Some(name) = names[first..].iter().find(|name| names[..first].contains(name)) {
-                let detail = format!("an earlier axis already has a parameter named `{name}`");
-                faults.add(format!("/spec/each/{at}"), "duplicate-parameter", detail, "rename one of them");
-            }
-            dimensions.push(Dimension { axis, table, rows, parameters: first..names.len() });
+impl Checker<'_> {
+    fn check_axes(&self, faults: &mut Faults) {
+        let Grid { dimensions, names } = self.grid;
+        for (at, name) in self.grid.duplicates() {
+            let detail = format!("an earlier axis already has a parameter named `{name}`");
+            faults.add(format!("/spec/each/{at}"), "duplicate-parameter", detail, "rename one of them");
         }
         if names.len() > PARAMETERS_MAX {
             let detail = format!("{} parameters exceed the limit of {PARAMETERS_MAX}", names.len());
             faults.add("/spec/each", "too-many-parameters", detail, "remove the columns that the command does not use");
         }
-        if dimensions.iter().map(|dimension| dimension.rows).fold(1, u64::saturating_mul) > TASKS_MAX {
+        if self.grid.count() > TASKS_MAX {
             let lengths: Vec<String> = dimensions.iter().map(|dimension| grouped(dimension.rows)).collect();
             let detail = format!("{} tasks exceed the limit of {}", lengths.join(" × "), grouped(TASKS_MAX));
             faults.add("/spec/each", "too-many-tasks", detail, "do more work in each task, or split the job");
         }
-        Grid { spec, dimensions, names, blobs }
     }
 
     /// Returns `None` once the hub has stopped the work.
@@ -151,12 +190,12 @@ impl<'a> Grid<'a> {
     /// Checks that every value of a file parameter is an input.
     fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) {
         let (name, pointer) = (&self.spec.file_parameters[at], format!("/spec/file_parameters/{at}"));
-        let Some(parameter) = self.names.iter().position(|known| known == name) else {
-            let names: Vec<&str> = self.names.iter().map(String::as_str).collect();
+        let Some(parameter) = self.grid.names.iter().position(|known| known == name) else {
+            let names: Vec<&str> = self.grid.names.iter().map(String::as_str).collect();
             let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
             return faults.add(pointer, "unknown-parameter", format!("there is no parameter named `{name}`"), &fix);
         };
-        for dimension in self.dimensions.iter().filter(|dimension| dimension.parameters.contains(&parameter)) {
+        for dimension in self.grid.dimensions.iter().filter(|dimension| dimension.parameters.contains(&parameter)) {
             for row in 0..dimension.rows {
                 if self.poll(row, faults).is_none() {
                     return;
@@ -180,7 +219,7 @@ impl<'a> Grid<'a> {
     }
 
     fn first_task(&self) -> Values {
-        let parameters = self.dimensions.iter().flat_map(|dimension| dimension.row(0)).collect();
+        let parameters = self.grid.dimensions.iter().flat_map(|dimension| dimension.row(0)).collect();
         Values { task: 0, seed: task_seed(self.spec.seed, 0), parameters }
     }
 
@@ -188,7 +227,7 @@ impl<'a> Grid<'a> {
     /// differs between all rows of every axis.
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
         let pointer = format!("/spec/outputs/{at}");
-        let output = known(OutputTemplate::parse(&self.spec.outputs[at], &self.names), &pointer, faults)?;
+        let output = known(OutputTemplate::parse(&self.spec.outputs[at], &self.grid.names), &pointer, faults)?;
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
             Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),
             Err((text, why)) => {
@@ -205,7 +244,7 @@ impl<'a> Grid<'a> {
         let first = self.first_task();
         hash(&first, &String::new, faults)?;
         let mut is_distinct = true;
-        for dimension in &self.dimensions {
+        for dimension in &self.grid.dimensions {
             let is_used = |source| matches!(source, Source::Parameter(at) if dimension.parameters.contains(&at));
             if !output.0.sources().any(is_used) {
                 is_distinct &= dimension.rows == 1;

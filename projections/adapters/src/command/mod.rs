@@ -21,6 +21,7 @@ mod template;
 pub mod verify;
 
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
+pub use grid::Grid;
 pub use manifest::{INPUTS_MAX, InputFile, MANIFEST_BYTES_MAX};
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions};
 pub use path::{PATH_BYTES_MAX, check_path, collision};

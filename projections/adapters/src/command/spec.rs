@@ -93,7 +93,7 @@ impl Axis {
     pub(super) fn inline(&self) -> Option<(&str, u64)> {
         match self {
             Axis::Values { name, values } => Some((name, values.len() as u64)),
-            Axis::Range { name, from, to, step } => Some((name, to.abs_diff(*from) / step + 1)),
+            Axis::Range { name, from, to, step } => Some((name, (to.abs_diff(*from) / step).saturating_add(1))),
             Axis::Table { .. } => None,
         }
     }

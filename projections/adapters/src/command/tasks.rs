@@ -36,6 +36,15 @@ pub(super) struct Extent {
     pub starts: u64,
 }
 
+/// Returns the row of each axis in combination `index` of a grid whose axes have these lengths.
+pub(super) fn coordinates(index: u64, lengths: impl Iterator<Item = u64> + Clone) -> impl Iterator<Item = u64> {
+    let mut stride: u64 = lengths.clone().product();
+    lengths.map(move |length| {
+        stride /= length;
+        index / stride % length
+    })
+}
+
 /// What planning has learned from the spec's files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Layout {
@@ -130,10 +139,9 @@ impl Tasks {
     /// # Errors
     /// If a table cannot be read.
     pub fn values(&self, task: u32, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
-        let (mut values, mut stride) = (Vec::with_capacity(self.parameters().len()), self.count());
-        for (axis, extent) in self.spec.each.iter().zip(&self.layout.extents) {
-            stride /= extent.rows;
-            let row = u64::from(task) / stride % extent.rows;
+        let mut values = Vec::with_capacity(self.parameters().len());
+        let rows = coordinates(task.into(), self.layout.extents.iter().map(|extent| extent.rows));
+        for ((axis, extent), row) in self.spec.each.iter().zip(&self.layout.extents).zip(rows) {
             match axis {
                 Axis::Table { .. } => values.extend(self.row(extent, row, blobs)?.split(SEPARATOR).map(String::from)),
                 inline => values.extend(inline.value(row)),

@@ -10,17 +10,15 @@ mod trace;
 pub use crate::submission::submit::Submit;
 
 use crate::jobs::tasks::logs::Selection;
-use crate::jobs::{diagnosis, explain, job_output, results, sweep, tasks, wait_all, watch};
+use crate::jobs::{diagnosis, explain, job_output, results, save, sweep, tasks, wait_all, watch};
 use crate::session::body::Body;
 use crate::session::client::{Request, path};
-use crate::session::{Session, blob, ids};
+use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
 use crate::terminal::prompt::{confirm, is_interactive};
-use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use filters::Filters;
-use forge_api::file::output_name;
 use forge_api::job::{Job, JobSummary};
 use forge_api::readable::credits;
 use forge_api::requests::ReasonRequest;
@@ -367,24 +365,8 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     } else if failed_only {
         return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
     }
-    if let Some(directory) = save {
-        let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-        let file = directory.join(format!("{id}.json"));
-        let (report, inputs) = results::report(&session.client, &id, &response.bytes).await?;
-        let files =
-            report.files.iter().map(|one| (directory.join(output_name(&report, one, &inputs)), one.file.digest));
-        let files: Vec<_> = files.collect();
-        for (saved, digest) in &files {
-            if saved.exists() && blob::hash(saved)? != *digest {
-                let detail = format!("{} already exists with different contents", saved.display());
-                return Err(Failure::usage(detail).with_fix("choose another directory"));
-            }
-        }
-        let write = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&file, &response.bytes));
-        write.with_context(|| format!("writing {}", file.display()))?;
-        output::out(&format!("{}\n", file.display()));
-        for (file, digest) in files {
-            session.client.get_blob(&digest, &file).await?;
+    if let Some(folder) = save {
+        for file in save::results::job(session, &id, &folder).await? {
             output::out(&format!("{}\n", file.display()));
         }
         return Ok(0);

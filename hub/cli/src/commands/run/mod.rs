@@ -11,8 +11,8 @@ mod upload;
 pub use options::Run;
 pub use retry::update_inputs;
 
-use crate::jobs::tasks::{self, Existing, Save};
-use crate::jobs::{job_output, watch};
+use crate::jobs::save::{Existing, Save};
+use crate::jobs::{job_output, tasks, watch};
 use crate::session::Session;
 use crate::session::body::Body;
 use crate::session::client::Request;

@@ -10,7 +10,7 @@ use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format, join};
 use bytes::Bytes;
 use clap::ValueEnum;
-use forge_adapters::command::{self, Axis, Spec, Table, TaskOptions};
+use forge_adapters::command::{self, Axis, Spec, TaskOptions};
 use forge_api::dependency::DependencyRequest;
 use forge_api::fields::Request as _;
 use forge_event::ProjectId;
@@ -35,7 +35,7 @@ pub struct Prepared {
 
 /// The axes of a job, and the files that they need.
 #[derive(Default)]
-struct Grid {
+struct Parameters {
     axes: Vec<Axis>,
     /// The contents of the axes that are tables.
     tables: Vec<Bytes>,
@@ -46,7 +46,8 @@ struct Grid {
 
 pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
     check_options(options)?;
-    let (mut inputs, mut grid, mut blobs) = (Inputs::new(&options.outputs), Grid::default(), Blobs::default());
+    let (mut inputs, mut parameters, mut blobs) =
+        (Inputs::new(&options.outputs), Parameters::default(), Blobs::default());
     let mut per_task = BTreeSet::new();
     for text in &options.inputs {
         match arguments::placeholder(text) {
@@ -55,20 +56,20 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
         }
     }
     for text in &options.each {
-        grid.add(text, &per_task, &mut inputs, &mut blobs)?;
+        parameters.add(text, &per_task, &mut inputs, &mut blobs)?;
     }
-    if let Some(name) = per_task.iter().find(|name| grid.file_parameters.iter().all(|known| known != *name)) {
+    if let Some(name) = per_task.iter().find(|name| parameters.file_parameters.iter().all(|known| known != *name)) {
         let failure = Failure::usage(format!("`--input {{{name}}}`: no table or list has a parameter named `{name}`"));
         let use_column = "use the name of a column whose values are the paths of files or folders";
         return Err(failure.with_fix(if options.each.is_empty() { ADD_EACH } else { use_column }));
     }
-    let mut spec = spec(options, &grid)?;
-    let tables: Vec<&[u8]> = grid.tables.iter().map(|table| &table[..]).collect();
+    let mut spec = spec(options, &parameters)?;
+    let tables: Vec<&[u8]> = parameters.tables.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
-    arguments::check(options, &inputs, &grid.first_values, after.is_some())?;
-    arguments::warn_about_parallel_syntax(&options.command, &grid.axes);
-    arguments::warn_about_script(&options.command, &grid.file_parameters);
+    arguments::check(options, &inputs, &parameters.first_values, after.is_some())?;
+    arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
+    arguments::warn_about_script(&options.command, &parameters.file_parameters);
 
     if options.stdin {
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
@@ -99,7 +100,7 @@ fn check_options(options: &Run) -> Result<(), Failure> {
     }
 }
 
-impl Grid {
+impl Parameters {
     /// Adds one `--each`, and the files that it names. `per_task` has the parameters that `--input` names.
     fn add(
         &mut self,
@@ -109,23 +110,18 @@ impl Grid {
         blobs: &mut Blobs,
     ) -> Result<(), Failure> {
         match Each::parse(text)? {
-            Each::Range { name, from, to, step } => {
-                self.axes.push(Axis::Range { name, from, to, step: step.unsigned_abs() })
-            }
-            Each::Values { name, values } => {
+            Each::Inline(Axis::Values { name, values }) => {
                 self.add_parameter(&name, &mut values.iter().map(String::as_str), per_task, inputs)?;
                 self.add_values(name, values, blobs);
             }
+            Each::Inline(axis) => self.axes.push(axis),
             Each::Files { name, paths } => {
                 let values = inputs::names_of_matches(&paths);
                 paths.iter().zip(&values).try_for_each(|(path, value)| inputs.add(path, value, false))?;
                 self.file_parameters.push(name.clone());
                 self.add_values(name, values, blobs);
             }
-            Each::Table { source, csv } => {
-                let table = Table::parse(&csv).map_err(|fault| {
-                    Failure::new(USAGE, fault.code, format!("{source}: {}", fault.detail)).with_fix(fault.fix)
-                })?;
+            Each::Table { source, csv, table } => {
                 for (column, name) in table.columns().iter().enumerate() {
                     let mut values = (0..table.row_count()).filter_map(|row| table.row(row).nth(column));
                     self.add_parameter(name, &mut values, per_task, inputs)?;
@@ -178,16 +174,16 @@ impl Grid {
     }
 }
 
-fn spec(options: &Run, grid: &Grid) -> Result<Spec, Failure> {
+fn spec(options: &Run, parameters: &Parameters) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
     if options.each.is_empty() && task["log_limit"].is_null() {
         task["log_limit"] = command::LOG_BYTES_MAX.into();
     }
     Ok(Spec {
         argv: options.command.clone(),
-        each: grid.axes.clone(),
+        each: parameters.axes.clone(),
         inputs: None,
-        file_parameters: grid.file_parameters.clone(),
+        file_parameters: parameters.file_parameters.clone(),
         outputs: options.outputs.clone(),
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
         deterministic: options.deterministic,

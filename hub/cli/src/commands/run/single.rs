@@ -1,7 +1,8 @@
 //! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
 
 use super::Run;
-use crate::jobs::tasks::{self, LogReader, Save};
+use crate::jobs::save::Save;
+use crate::jobs::tasks::{self, LogReader};
 use crate::jobs::watch;
 use crate::session::Session;
 use crate::session::client::Request;
@@ -82,7 +83,7 @@ async fn follow(session: &Session, options: &Run, id: &str, save: Option<Save>) 
     }
     let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/0"))).await?;
     if let Some(mut save) = save {
-        save.add(session, id, std::slice::from_ref(&task)).await?;
+        save.add_tasks(session, id, std::slice::from_ref(&task)).await?;
         save.finish(id)?;
     }
     let code = exit_code(&job, &task)?;

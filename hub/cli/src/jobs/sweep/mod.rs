@@ -1,8 +1,8 @@
 //! Sweeps: the verbs of `forge job` when they are given a sweep's ID.
 
-mod save;
 pub mod table;
 
+use super::save;
 use crate::session::body::Body;
 use crate::session::client::{Client, Request};
 use crate::session::{Session, ids};
@@ -44,7 +44,7 @@ pub async fn show(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
         table::print(session.global.output, &sweep, &sweep);
         return Ok(0);
     };
-    for file in save::save(session, &sweep, directory).await? {
+    for file in save::results::sweep(session, &sweep, directory).await? {
         output::out(&format!("{}\n", file.display()));
     }
     Ok(0)
@@ -74,7 +74,7 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
         return Err(Failure::new(TIMED_OUT, "wait-timed-out", detail));
     }
     if let Some(directory) = save_to {
-        let count = save::save(session, &sweep, directory).await?.len() as u64;
+        let count = save::results::sweep(session, &sweep, directory).await?.len() as u64;
         output::hint(format, &format!("saved {} in {}", counted(count, "file"), directory.display()));
     }
     let codes = [(JobState::Failed, JOB_FAILED), (JobState::Cancelled, JOB_CANCELLED)];

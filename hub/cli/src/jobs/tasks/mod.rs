@@ -1,21 +1,19 @@
 //! The tasks of a `command` or `python` job: their table, logs and files. `forge run` and `forge job` share all of it.
 
 mod failures;
-mod folder;
 mod log_reader;
 pub mod logs;
 mod rows;
-mod save;
 mod table;
 
 pub use failures::{diagnose, fix};
 pub use log_reader::LogReader;
-pub use save::{Existing, Save};
 pub use table::print as print_rows;
 
 use super::command_output;
+use super::save::{Existing, Save};
 use crate::session::Session;
-use crate::terminal::fail::{CommandResult, OTHER, exit_of_state};
+use crate::terminal::fail::{CommandResult, Failure, OTHER, exit_of_state};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::task::TaskState;
@@ -29,7 +27,7 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
         table::print(session, job, false).await?;
     }
     let saved = match save {
-        Some(save) => save.all(session, &job.id, TaskState::Succeeded).await,
+        Some(save) => save_all(session, job, save, TaskState::Succeeded).await,
         None => {
             hint_at_outputs(format, job);
             Ok(())
@@ -46,11 +44,21 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
     failures::print(session, job).await?;
     match save {
         Some(save) => {
-            save.all(session, &job.id, if failed_only { TaskState::Failed } else { TaskState::Succeeded }).await?
+            save_all(session, job, save, if failed_only { TaskState::Failed } else { TaskState::Succeeded }).await?
         }
         None => hint_at_outputs(session.global.output, job),
     }
     Ok(0)
+}
+
+/// Saves the outputs of all tasks in a state, and says so.
+async fn save_all(session: &Session, job: &Job, mut save: Save, state: TaskState) -> Result<(), Failure> {
+    let mut pages = rows::Pages::new(&job.id, Some(state));
+    while let Some(tasks) = pages.next(&session.client).await? {
+        save.add_tasks(session, &job.id, &tasks).await?;
+    }
+    output::note(session.global.output, &save.summary());
+    save.finish(&job.id)
 }
 
 fn hint_at_outputs(format: Format, job: &Job) {

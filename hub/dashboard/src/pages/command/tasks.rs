@@ -3,15 +3,16 @@
 use crate::api::{Api, with_query};
 use crate::pages::files;
 use crate::result_table::plot::{POINTS_MAX, Sample};
-use crate::result_table::{Cell, Column, PAGE_SIZE, Role, Row, Table, View, state_tabs};
+use crate::result_table::{Columns, PAGE_SIZE, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use forge_api::page::{LIMIT_MAX, Page};
-use forge_api::readable::{binary_bytes, counted, grouped};
-use forge_api::task::{ColumnSource, SCAN_TASKS_MAX, Task, TaskColumn, TaskSummary};
-use forge_api::{Code, Problem, task_csv};
+use forge_api::readable::{counted, grouped};
+use forge_api::table::{self, Role};
+use forge_api::task::{SCAN_TASKS_MAX, Task, TaskSummary};
+use forge_api::{Code, Problem};
 use futures::{StreamExt, TryStreamExt, stream};
 use maud::{Markup, html};
 use std::io;
@@ -21,55 +22,30 @@ use tokio::time::timeout;
 /// How long the tasks of a plot may take to load, and how many requests.
 const PLOT_TIMEOUT: Duration = Duration::from_secs(4);
 const PLOT_PAGES_MAX: usize = 10;
-const MIB: f64 = (1 << 20) as f64;
 
 /// The tasks of a job that has been planned.
 pub struct Listing<'s> {
     job: &'s str,
     summary: &'s TaskSummary,
-    /// Those of the summary, followed by the measurements.
-    columns: Vec<Column>,
+    columns: Columns<Task>,
 }
 
 impl<'s> Listing<'s> {
     pub fn new(job: &'s str, summary: &'s TaskSummary) -> Listing<'s> {
-        let is_parameter = |column: &TaskColumn| column.source == ColumnSource::Params;
-        let own = summary.columns.iter().map(|column| {
-            let is_taken = summary.columns.iter().any(|other| is_parameter(other) && other.name == column.name);
-            match is_parameter(column) {
-                true => Column::new(Role::Parameter, column.key(), &column.name, column.numeric),
-                false if is_taken => Column::new(Role::Result, column.key(), &column.key(), column.numeric),
-                false => Column::new(Role::Result, column.key(), &column.name, column.numeric),
-            }
-        });
-        let measurements = [
-            Column::measurement("duration_ms", "Duration", "s"),
-            Column::measurement("cpu_ms", "CPU time", "s"),
-            Column::measurement("peak_memory_bytes", "Peak memory", "MiB"),
-            Column::new(Role::Measurement, "agent".into(), "Agent", false),
-        ];
-        Listing { job, summary, columns: own.chain(measurements).collect() }
+        Listing { job, summary, columns: Columns::new(table::Table::of_tasks(summary)) }
     }
 
     pub fn has_numeric_result(&self) -> bool {
-        self.columns.iter().any(|column| column.role == Role::Result && column.is_numeric)
+        self.columns.all.iter().any(|column| column.role == Role::Result && column.is_numeric)
     }
 
     fn row(&self, task: &Task) -> Row {
-        let own = self.summary.columns.iter().map(|column| column.of(task).map(Cell::json).unwrap_or_default());
-        let memory = |bytes: u64| Cell { text: binary_bytes(bytes), number: Some(bytes as f64 / MIB) };
-        let measurements = [
-            Cell::duration(task.duration_ms),
-            Cell::duration(task.cpu_ms),
-            task.peak_memory_bytes.map(memory).unwrap_or_default(),
-            task.agent.as_deref().map(Cell::text).unwrap_or_default(),
-        ];
         Row {
             id: task.task.to_string(),
             url: format!("/jobs/{}/tasks/{}", self.job, task.task),
             state: task.state.name(),
             note: task.detail.clone(),
-            cells: own.chain(measurements).collect(),
+            cells: self.columns.cells(task),
         }
     }
 
@@ -95,7 +71,7 @@ impl<'s> Listing<'s> {
         let rows: Vec<Row> = page.data.iter().map(|task| self.row(task)).collect();
         let table = Table {
             noun: "task",
-            columns: &self.columns,
+            columns: &self.columns.all,
             rows: &rows,
             is_sortable: tasks.total <= SCAN_TASKS_MAX,
             total,
@@ -128,7 +104,7 @@ impl<'s> Listing<'s> {
     /// Plots the tasks that have succeeded, or a sample of them.
     pub async fn plot(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
         let (total, succeeded) = (self.summary.counts.total, self.summary.counts.succeeded);
-        if succeeded < 2 || self.columns.iter().all(|column| column.role != Role::Parameter) {
+        if succeeded < 2 || self.columns.all.iter().all(|column| column.role != Role::Parameter) {
             return Ok(html! {});
         }
         // The first tasks of a grid all have the same few values, so a sample has to be drawn from all of it.
@@ -156,7 +132,7 @@ impl<'s> Listing<'s> {
             true => format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count)),
             false => format!("The first {} of the {all} to finish. The CSV file has all of them.", grouped(count)),
         };
-        Ok(Sample { noun: "task", columns: &self.columns, rows: &rows, description }.section(view))
+        Ok(Sample { noun: "task", columns: &self.columns.all, rows: &rows, description }.section(view))
     }
 }
 
@@ -170,7 +146,7 @@ async fn page(api: &Api, job: &str, query: Vec<(&str, &str)>) -> Result<Page<Tas
 
 /// Streams all tasks that pass the filter, by number. A failure on the way aborts the download.
 pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
-    let TaskSummary { columns, .. } = session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?;
+    let table = table::Table::of_tasks(&session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?);
     let limit = LIMIT_MAX.to_string();
     let path = with_query(&format!("/v1/jobs/{id}/tasks"), filter(&view).into_iter().chain([("limit", &*limit)]));
     // An invalid filter must be rejected before the response starts.
@@ -181,9 +157,9 @@ pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<Vi
         let page: Page<Task> = api.get(format!("{path}&page_token={token}")).await?;
         Ok::<_, Problem>(Some((page.data, (api, path, page.next_page_token))))
     });
-    let heading = stream::iter([Ok(task_csv::heading(&columns))]);
+    let heading = stream::iter([Ok(table.csv_heading())]);
     let pages = stream::iter([Ok(first.data)]).chain(rest);
-    let rows = pages.map_ok(move |tasks| tasks.iter().map(|task| task_csv::row(&columns, task)).collect::<String>());
+    let rows = pages.map_ok(move |tasks| table.csv_rows(&tasks));
     let text = heading.chain(rows).map_err(|problem| io::Error::other(problem.detail));
     Ok(files::csv(&format!("{id}.csv"), Body::from_stream(text)))
 }

@@ -1,18 +1,21 @@
-//! Downloads the output files of tasks.
+//! `--save`: downloads the files of a job, of its tasks or of a sweep into a folder.
 
-use super::folder::{Folder, Staged};
-use super::rows::Pages;
+mod folder;
+pub mod results;
+
 use crate::session::Session;
 use crate::session::client::encode;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self, join};
+use folder::{Folder, Staged};
 use forge_adapters::command::Pattern;
 use forge_api::readable::{bytes, counted};
-use forge_api::task::{Task, TaskOutput, TaskState};
-use futures::StreamExt;
+use forge_api::task::{Task, TaskOutput};
+use forge_event::Digest;
+use futures::{StreamExt, stream};
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -29,6 +32,18 @@ pub enum Existing<'a> {
     Replace(&'a [String]),
 }
 
+/// A file to save.
+struct Download {
+    /// Its path in the folder.
+    name: String,
+    url: String,
+    bytes: u64,
+    is_executable: bool,
+    /// The digest of its contents, if the hub has reported one.
+    digest: Option<Digest>,
+}
+
+/// A folder that files are being saved to. A file that cannot have its name is reported, and does not stop the others.
 pub struct Save {
     folder: Folder,
     path: PathBuf,
@@ -58,44 +73,62 @@ impl Save {
         Ok(Save { folder, path: path.into(), declared, tally: Tally::default() })
     }
 
-    /// Saves the outputs of all tasks in a state, and says so.
-    pub async fn all(mut self, session: &Session, job: &str, state: TaskState) -> Result<(), Failure> {
-        let mut pages = Pages::new(job, Some(state));
-        while let Some(tasks) = pages.next::<Task>(&session.client).await? {
-            self.add(session, job, &tasks).await?;
-        }
+    /// Says how much has been saved.
+    pub fn summary(&self) -> String {
         let Tally { saved, replaced, .. } = &self.tally;
         let (files, size, path) = (counted(saved.len() as u64, "file"), bytes(self.tally.bytes), self.path.display());
         let replaced = if *replaced > 0 { format!(", replacing {replaced}") } else { String::new() };
-        output::note(session.global.output, &format!("saved {files} ({size}) to {path}{replaced}"));
-        self.finish(job)
+        format!("saved {files} ({size}) to {path}{replaced}")
     }
 
-    /// Saves the outputs of some tasks. A file that cannot have its name is reported, and does not stop the others.
-    pub async fn add(&mut self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
-        let Save { folder, path, declared, tally } = self;
-        let (folder, declared) = (&*folder, declared.as_deref());
-        let download = async |(task, output): (u32, &TaskOutput)| {
-            let staged =
-                check(declared, task, output).and_then(|()| folder.stage(&output.saved_path, output.executable));
-            if let Ok(staged) = &staged {
-                let url = format!("/v1/jobs/{job}/tasks/{task}/files/{}", join(output.path.split('/'), "/", encode));
-                session.client.download_into(&url, output.bytes, &staged.file).await?;
+    /// Saves the outputs of some tasks.
+    pub async fn add_tasks(&mut self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
+        let mut files = Vec::new();
+        for (task, output) in tasks.iter().flat_map(|task| task.outputs.iter().map(|output| (task.task, output))) {
+            let TaskOutput { path, saved_path: name, bytes, executable: is_executable } = output.clone();
+            let url = format!("/v1/jobs/{job}/tasks/{task}/files/{}", join(path.split('/'), "/", encode));
+            match check(self.declared.as_deref(), task, output) {
+                Ok(()) => files.push(Download { name, url, bytes, is_executable, digest: None }),
+                Err(error) => self.tally.skip(&name, &self.path, &error),
             }
-            Ok::<_, Failure>((task, output.saved_path.clone(), staged))
+        }
+        self.download(session, &files).await
+    }
+
+    async fn download(&mut self, session: &Session, files: &[Download]) -> Result<(), Failure> {
+        let folder = &self.folder;
+        let download = async |file: &Download| -> Result<io::Result<Option<Staged>>, Failure> {
+            let staged = match folder.stage(&file.name, file.is_executable) {
+                Ok(staged) => staged,
+                Err(error) => return Ok(Err(error)),
+            };
+            let is_intact = |local: &File| file.digest.map(|digest| hash(local).is_ok_and(|hash| hash == digest.0));
+            if staged.existing().ok().flatten().and_then(|existing| is_intact(&existing)) == Some(true) {
+                return Ok(Ok(None));
+            }
+            session.client.download_into(&file.url, file.bytes, &staged.file).await?;
+            if is_intact(&staged.file) == Some(false) {
+                return Err(Failure::new(OTHER, "digest-mismatch", format!("checksum mismatch in {:?}", file.name)));
+            }
+            Ok(Ok(Some(staged)))
         };
-        let outputs = tasks.iter().flat_map(|task| task.outputs.iter().map(|output| (task.task, output)));
-        let mut downloads = futures::stream::iter(outputs).map(download).buffered(DOWNLOADS_MAX);
-        while let Some(downloaded) = downloads.next().await {
-            let (task, name, staged) = downloaded?;
-            if let Err(error) = staged.and_then(|staged| tally.commit(staged, declared.is_some())) {
-                tally.skipped += 1;
-                if tally.skipped <= REPORTED_MAX {
-                    output::warn(&format!("{name:?} of task {task} was not saved to {}: {error}", path.display()));
-                }
+        let mut downloads = stream::iter(files).map(download).buffered(DOWNLOADS_MAX).zip(stream::iter(files));
+        while let Some((staged, file)) = downloads.next().await {
+            let Some(staged) = staged?.transpose() else { continue };
+            if let Err(error) = staged.and_then(|staged| self.tally.commit(staged, self.declared.is_some())) {
+                self.tally.skip(&file.name, &self.path, &error);
             }
         }
         Ok(())
+    }
+
+    /// Writes a table or a result document, replacing an earlier version of it.
+    fn write(&mut self, name: &str, contents: &[u8]) {
+        let written = self.folder.stage(name, false).and_then(|mut staged| {
+            staged.file.write_all(contents)?;
+            self.tally.commit(staged, true)
+        });
+        written.unwrap_or_else(|error| self.tally.skip(name, &self.path, &error));
     }
 
     /// Fails if any file was not saved.
@@ -110,6 +143,13 @@ impl Save {
 }
 
 impl Tally {
+    fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
+        self.skipped += 1;
+        if self.skipped <= REPORTED_MAX {
+            output::warn(&format!("{name:?} was not saved to {}: {error}", folder.display()));
+        }
+    }
+
     fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let (mut saved, bytes) = (identity(&staged.file)?, staged.file.metadata()?.len());
@@ -163,7 +203,6 @@ fn pattern_for_any_task(output: &str) -> Pattern {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
 
     #[test]
     fn only_declared_names_are_accepted() {

@@ -1,0 +1,271 @@
+//! The table of a parameter study, whose rows are the tasks of a job or the jobs of a sweep.
+//!
+//! CSV, the terminal and the dashboard all show these columns: a row's ID, its parameters, its outcome, its results and
+//! its measurements.
+
+use crate::csv;
+use crate::job::JobState;
+use crate::readable::{binary_bytes, credits, rounded_to, span};
+use crate::sweep::{Sweep, SweepRow};
+use crate::task::{Cause, ColumnSource, Task, TaskSummary};
+use forge_adapters::command::number;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// Number of a sweep's results that are not [`Column::is_wide`].
+const RESULTS_MAX: usize = 4;
+/// Significant digits of a readable [`Cell::Result`].
+const DIGITS: i32 = 6;
+
+/// What a column holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    Parameter,
+    /// Something that the computation returned.
+    Result,
+    /// Something that the hub recorded, and by which rows can be compared, such as the duration.
+    Measurement,
+    /// Anything else, such as the row's ID or its state.
+    Status,
+}
+
+/// The names of a column, and where it is shown.
+#[derive(Clone, Debug)]
+pub struct Column {
+    /// Identifies the column in URLs and sort orders, such as `params.rate` or `cpu_ms`.
+    pub key: String,
+    /// Its heading in CSV.
+    pub name: String,
+    /// Its heading on a terminal, or `None` if it is omitted there.
+    pub heading: Option<String>,
+    /// Its heading in the dashboard.
+    pub label: String,
+    /// The unit in which the dashboard plots it; may be empty.
+    pub unit: &'static str,
+    pub role: Role,
+    pub is_numeric: bool,
+    /// Whether a terminal shows it only on request.
+    pub is_wide: bool,
+}
+
+impl Column {
+    /// Returns a column that has the same name everywhere.
+    pub fn new(role: Role, key: String, name: &str, is_numeric: bool) -> Column {
+        let (name, heading, label) = (name.into(), Some(name.into()), name.into());
+        Column { key, name, heading, label, unit: "", role, is_numeric, is_wide: false }
+    }
+
+    fn status(name: &str, heading: Option<&str>) -> Column {
+        Column { heading: heading.map(String::from), ..Column::new(Role::Status, name.into(), name, false) }
+    }
+
+    fn measurement(name: &str, heading: &str, label: &str, unit: &'static str) -> Column {
+        let column = Column::new(Role::Measurement, name.into(), name, true);
+        Column { heading: Some(heading.into()), label: label.into(), unit, ..column }
+    }
+
+    fn wide(self) -> Column {
+        Column { is_wide: true, ..self }
+    }
+}
+
+/// A value in a table.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Cell {
+    /// Shown as it was written, which may have been by a user's program.
+    Json(Value),
+    /// A number that a built-in kind has computed.
+    Result(f64),
+    State(&'static str),
+    DurationMs(u64),
+    Bytes(u64),
+    Credits(String),
+    /// Text for programs, and its counterpart for people.
+    Worded(String, String),
+}
+
+impl Cell {
+    fn of(value: impl Into<Value>) -> Option<Cell> {
+        Some(value.into()).filter(|value| !value.is_null()).map(Cell::Json)
+    }
+
+    /// Formats the value at full precision, in the units of the REST API.
+    pub fn exact(self) -> String {
+        match self {
+            Cell::Json(Value::String(text)) | Cell::Credits(text) | Cell::Worded(text, _) => text,
+            Cell::Json(value) => value.to_string(),
+            Cell::Result(number) => number.to_string(),
+            Cell::State(state) => state.into(),
+            Cell::DurationMs(count) | Cell::Bytes(count) => count.to_string(),
+        }
+    }
+
+    /// Formats the value for people.
+    pub fn readable(self) -> String {
+        match self {
+            Cell::Result(number) if number.fract() != 0.0 || number.abs() >= 1e15 => rounded_to(number, DIGITS),
+            Cell::DurationMs(ms) => span(ms),
+            Cell::Bytes(bytes) => binary_bytes(bytes),
+            Cell::Credits(amount) => credits(&amount),
+            Cell::Worded(_, text) => text,
+            other => other.exact(),
+        }
+    }
+}
+
+type Getter<R> = Box<dyn Fn(&R) -> Option<Cell> + Send + Sync>;
+
+/// The columns of a table whose rows are `R`s. It holds no rows, so that they can be streamed.
+pub struct Table<R>(Vec<(Column, Getter<R>)>);
+
+impl<R> Table<R> {
+    /// Returns the columns from left to right.
+    pub fn columns(&self) -> impl Iterator<Item = &Column> {
+        self.0.iter().map(|(column, _)| column)
+    }
+
+    /// Returns a row's value in each column, or `None` where it has none.
+    pub fn cells(&self, row: &R) -> impl Iterator<Item = Option<Cell>> {
+        self.0.iter().map(move |(_, get)| get(row))
+    }
+
+    /// Drops the columns that are not wanted.
+    pub fn filter(mut self, is_wanted: impl Fn(&Column) -> bool) -> Table<R> {
+        self.0.retain(|(column, _)| is_wanted(column));
+        self
+    }
+
+    /// Returns the first line of CSV.
+    pub fn csv_heading(&self) -> String {
+        csv::line(self.columns().map(|column| &column.name))
+    }
+
+    /// Returns one line of CSV for each row.
+    pub fn csv_rows(&self, rows: &[R]) -> String {
+        rows.iter()
+            .map(|row| csv::line(self.cells(row).map(|cell| cell.map(Cell::exact).unwrap_or_default())))
+            .collect()
+    }
+
+    fn add(&mut self, column: Column, get: impl Fn(&R) -> Option<Cell> + Send + Sync + 'static) {
+        self.0.push((column, Box::new(get)));
+    }
+
+    /// Calls a parameter or a result by its key if its name is taken.
+    fn with_distinct_names(mut self) -> Table<R> {
+        let is_own = |column: &Column| matches!(column.role, Role::Parameter | Role::Result);
+        let built_in = self.columns().filter(|column| !is_own(column));
+        let mut taken: BTreeSet<_> = built_in.flat_map(|one| one.heading.iter().chain([&one.name])).cloned().collect();
+        for (Column { key, name, heading, label, .. }, _) in self.0.iter_mut().filter(|(column, _)| is_own(column)) {
+            if !taken.insert(name.clone()) {
+                (*name, *heading, *label) = (key.clone(), Some(key.clone()), key.clone());
+                taken.insert(key.clone());
+            }
+        }
+        self
+    }
+}
+
+impl Table<Task> {
+    /// Returns the table of a job's tasks.
+    pub fn of_tasks(summary: &TaskSummary) -> Table<Task> {
+        let add_own = |table: &mut Table<Task>, source, role| {
+            for own in summary.columns.iter().filter(|own| own.source == source).cloned() {
+                let column = Column::new(role, own.key(), &own.name, own.numeric);
+                table.add(column, move |task| Cell::of(own.of(task).cloned()));
+            }
+        };
+        let (mut table, status, measurement) = (Self(Vec::new()), Column::status, Column::measurement);
+        table.add(status("task", Some("TASK")), |task| Cell::of(task.task));
+        add_own(&mut table, ColumnSource::Params, Role::Parameter);
+        table.add(status("state", Some("STATE")), |task| Some(Cell::State(task.state.name())));
+        table.add(status("cause", (summary.counts.failed > 0).then_some("CAUSE")), cause);
+        table.add(status("exit_code", None), |task| Cell::of(task.exit_code));
+        table.add(status("signal", None), |task| Cell::of(task.signal));
+        add_own(&mut table, ColumnSource::Fields, Role::Result);
+        table.add(measurement("duration_ms", "DURATION", "Duration", "s"), |task| {
+            task.duration_ms.map(Cell::DurationMs)
+        });
+        table.add(measurement("cpu_ms", "CPU", "CPU time", "s"), |task| task.cpu_ms.map(Cell::DurationMs));
+        let memory = measurement("peak_memory_bytes", "MEMORY", "Peak memory", "MiB");
+        table.add(memory, |task| task.peak_memory_bytes.map(Cell::Bytes));
+        table.add(status("memory_limit_bytes", None), |task| Cell::of(task.memory_limit_bytes));
+        let agent = Column { is_numeric: false, ..measurement("agent", "AGENT", "Agent", "") };
+        table.add(agent, |task| Cell::of(task.agent.clone()));
+        table.add(status("attempt", Some("ATTEMPT")).wide(), |task| Cell::of(task.attempt));
+        table.add(status("outputs", Some("OUTPUTS")), outputs);
+        table.add(status("detail", Some("DETAIL")).wide(), |task| Cell::of(task.detail.clone()));
+        table.with_distinct_names()
+    }
+}
+
+fn cause(task: &Task) -> Option<Cell> {
+    let cause = task.cause?;
+    let code = match cause {
+        Cause::Exit => task.exit_code,
+        Cause::Signal => task.signal,
+        _ => None,
+    };
+    Some(Cell::Worded(cause.to_string(), code.map_or(cause.to_string(), |code| format!("{cause} {code}"))))
+}
+
+fn outputs(task: &Task) -> Option<Cell> {
+    let paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
+    match paths.split_first()? {
+        (only, []) => Cell::of(*only),
+        (first, rest) => Some(Cell::Worded(paths.join(";"), format!("{first} and {} more", rest.len()))),
+    }
+}
+
+impl Table<SweepRow> {
+    /// Returns the table of a sweep's jobs.
+    pub fn of_sweep(sweep: &Sweep) -> Table<SweepRow> {
+        let (mut table, status, measurement) = (Self(Vec::new()), Column::status, Column::measurement);
+        table.add(status("job", Some("JOB")), |row| Cell::of(&*row.job));
+        for name in sweep.parameters.clone() {
+            let is_numeric =
+                sweep.rows.iter().filter_map(|row| row.params.get(&name)).all(|value| number(value).is_some());
+            let column = Column::new(Role::Parameter, format!("params.{name}"), &name, is_numeric);
+            table.add(column, move |row| Cell::of(row.params.get(&name).cloned()));
+        }
+        table.add(status("state", Some("STATE")), |row| Some(Cell::State(row.state.name())));
+        for (at, name) in sweep.results.iter().cloned().enumerate() {
+            let mut column = Column::new(Role::Result, format!("result.{name}"), &name, true);
+            column.is_wide = at >= RESULTS_MAX;
+            table.add(column, move |row| row.results.get(&name).copied().map(Cell::Result));
+        }
+        let spent = measurement("credits", "CREDITS", "Credits", "").wide();
+        table.add(spent, |row| Some(Cell::Credits(row.credits_spent.clone())));
+        let elapsed = measurement("elapsed_ms", "ELAPSED", "Duration", "s").wide();
+        table.add(elapsed, |row| row.elapsed_ms.map(Cell::DurationMs));
+        let has_errors = sweep.rows.iter().any(|row| row.recalled || row.state == JobState::Failed);
+        table.add(status("error", has_errors.then_some("ERROR")), |row| {
+            Cell::of(row.error.as_ref().map(|error| error.code.to_string()).or(row.recalled.then(|| "recalled".into())))
+        });
+        table.with_distinct_names()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::task::TaskColumn;
+    use serde_json::json;
+
+    #[test]
+    fn headings_are_distinct_and_cells_are_quoted() {
+        let column = |source, name: &str| TaskColumn { source, name: name.into(), numeric: false };
+        let (params, fields) = (ColumnSource::Params, ColumnSource::Fields);
+        let columns = [column(params, "state"), column(params, "n"), column(fields, "n"), column(fields, "note")];
+        let object = |value: Value| value.as_object().cloned().unwrap_or_default();
+        let task = Task {
+            params: object(json!({"state": "NY, US", "n": "007"})),
+            fields: object(json!({"n": 0.1, "note": "=a\nb"})),
+            ..Task::default()
+        };
+        let table = Table::of_tasks(&TaskSummary { columns: columns.into(), ..TaskSummary::default() });
+        let (heading, row) = (table.csv_heading(), table.csv_rows(&[task]));
+        assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
+        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,\n");
+    }
+}

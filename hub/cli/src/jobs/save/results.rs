@@ -1,0 +1,106 @@
+//! Saves the result documents and output files of built-in kinds, for one job or for a sweep.
+
+use super::{DOWNLOADS_MAX, Download, Existing, Save};
+use crate::jobs::results;
+use crate::session::Session;
+use crate::session::client::Request;
+use crate::terminal::fail::Failure;
+use crate::terminal::output;
+use forge_api::file::{output_name, sanitize};
+use forge_api::job::JobState;
+use forge_api::readable::counted;
+use forge_api::sweep::Sweep;
+use forge_event::JobId;
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// What a job that has succeeded leaves to save.
+struct Outputs {
+    job: JobId,
+    document: Vec<u8>,
+    files: Vec<Download>,
+    /// Whether its files are named after its input, so that other jobs' files are likely to have other names.
+    is_named_after_input: bool,
+}
+
+/// Writes `JOB.json` and the job's output files. Returns their paths.
+pub async fn job(session: &Session, id: &str, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    save(session, id, folder, None, vec![fetch(session, id).await?]).await
+}
+
+/// Writes `SWEEP.csv`, and `JOB.json` and the output files of each job that has succeeded. Returns their paths.
+pub async fn sweep(session: &Session, sweep: &Sweep, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let succeeded = futures::stream::iter(sweep.rows.iter().filter(|row| row.state == JobState::Succeeded));
+    let mut jobs: Vec<_> = succeeded.map(|row| fetch(session, &row.job)).buffered(DOWNLOADS_MAX).try_collect().await?;
+    if let skipped @ 1.. = sweep.rows.len() - jobs.len() {
+        output::warn(&format!("no results to save for {skipped} of {}", counted(sweep.rows.len() as u64, "job")));
+    }
+    separate(&mut jobs);
+    let name = sanitize(&format!("{}.csv", sweep.id)).unwrap_or_else(|| "sweep.csv".into());
+    save(session, &sweep.id, folder, Some((name, sweep.to_csv().into())), jobs).await
+}
+
+async fn save(
+    session: &Session,
+    id: &str,
+    folder: &Path,
+    table: Option<(String, Vec<u8>)>,
+    jobs: Vec<Outputs>,
+) -> Result<Vec<PathBuf>, Failure> {
+    let (mut save, mut documents, mut files) = (Save::new(folder, Existing::Keep)?, Vec::from_iter(table), Vec::new());
+    for outputs in jobs {
+        documents.push((format!("{}.json", outputs.job), outputs.document));
+        files.extend(outputs.files);
+    }
+    documents.iter().for_each(|(name, contents)| save.write(name, contents));
+    save.download(session, &files).await?;
+    let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.name));
+    save.finish(id).map(|()| names.map(|name| folder.join(name)).collect())
+}
+
+async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
+    // The ID becomes part of a path.
+    let job: JobId = id.parse().map_err(|_| anyhow::anyhow!("the hub sent the invalid job ID `{id}`"))?;
+    let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes;
+    let (report, inputs) = results::report(&session.client, id, &document).await?;
+    let files = report.files.iter().map(|output| {
+        let (name, digest, bytes) = (output_name(&report, output, &inputs), output.file.digest, output.file.bytes);
+        Download { name, url: format!("/v1/blobs/{digest}"), bytes, is_executable: false, digest: Some(digest) }
+    });
+    Ok(Outputs { job, document, files: files.collect(), is_named_after_input: report.named_after.is_some() })
+}
+
+/// Moves each job's files into a subfolder, unless they are named after their inputs and all names differ.
+fn separate(jobs: &mut [Outputs]) {
+    // Some file systems ignore case.
+    let mut names = BTreeSet::new();
+    let mut is_new = |file: &Download| names.insert(file.name.to_lowercase());
+    if !jobs.iter().all(|outputs| outputs.is_named_after_input && outputs.files.iter().all(&mut is_new)) {
+        for Outputs { job, files, .. } in jobs {
+            files.iter_mut().for_each(|file| file.name = format!("{job}/{}", file.name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_share_the_directory_only_if_their_inputs_give_them_distinct_names() {
+        let saved = |names: [&str; 2], is_named_after_input| {
+            let job = |(job, name): (u64, &str)| {
+                let file =
+                    Download { name: name.into(), url: String::new(), bytes: 0, is_executable: false, digest: None };
+                Outputs { job: JobId(job), document: Vec::new(), files: vec![file], is_named_after_input }
+            };
+            let mut jobs: Vec<Outputs> = (1..).zip(names).map(job).collect();
+            separate(&mut jobs);
+            output::join(jobs, " ", |outputs| outputs.files[0].name.clone())
+        };
+        assert_eq!(saved(["a.mp4", "b.mp4"], true), "a.mp4 b.mp4");
+        assert_eq!(saved(["a.mp4", "A.mp4"], true), "j1/a.mp4 j2/A.mp4");
+        assert_eq!(saved(["C.npy", "L.npy"], false), "j1/C.npy j2/L.npy");
+    }
+}
