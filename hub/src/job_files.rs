@@ -56,12 +56,12 @@ impl SucceededJob {
     ///
     /// # Errors
     /// The first error from `visit` or `blobs`, or `job-unreadable`.
-    pub fn visit_files(
+    pub fn visit_files<E: From<Fault>>(
         &self,
         hub: &Hub,
         blobs: &dyn Blobs,
-        visit: &mut dyn FnMut(JobFile) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        visit: &mut dyn FnMut(JobFile) -> Result<(), E>,
+    ) -> Result<(), E> {
         let submitted = &self.job.submitted;
         let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
         if self.job.tasks.is_some() {
@@ -82,17 +82,17 @@ impl SucceededJob {
         })
     }
 
-    fn visit_outputs_of_tasks(
+    fn visit_outputs_of_tasks<E: From<Fault>>(
         &self,
         hub: &Hub,
         tasks: &Tasks,
         blobs: &dyn Blobs,
-        visit: &mut dyn FnMut(JobFile) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        visit: &mut dyn FnMut(JobFile) -> Result<(), E>,
+    ) -> Result<(), E> {
         if tasks.spec().outputs.is_empty() {
             return Ok(());
         }
-        let mut visit_row = |task, result: &[u8]| -> Result<(), Fault> {
+        let mut visit_row = |task, result: &[u8]| -> Result<(), E> {
             blobs.ensure_wanted()?;
             let outputs = TaskResult::decode(result).unwrap_or_default().outputs;
             let paths = tasks.saved_paths(task, &tasks.values(task, blobs)?, &outputs);
@@ -116,7 +116,9 @@ impl SucceededJob {
         });
         match scanned.map_err(|error| unreadable(self.id, &error))?? == tasks.count() {
             true => Ok(()),
-            false => Err(Fault::new("job-unreadable", format!("job {} was deleted while it was being read", self.id))),
+            false => {
+                Err(Fault::new("job-unreadable", format!("job {} was deleted while it was being read", self.id)).into())
+            }
         }
     }
 }

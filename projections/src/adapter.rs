@@ -4,10 +4,12 @@
 //! adapters are in the `forge-adapters` crate.
 
 mod costs;
+mod fault;
 mod job_file;
 mod policy;
 
 pub use costs::ShardCosts;
+pub use fault::Fault;
 pub use job_file::JobFile;
 pub use policy::{ExecutionPolicy, Reproducibility, TaskOutcome, TaskPolicy, TaskVerdict};
 
@@ -86,21 +88,6 @@ impl UploadLimit {
 
 /// A JSON object that describes a job.
 pub type Metadata = serde_json::Map<String, serde_json::Value>;
-
-/// Why planning, validation or reduction failed. It becomes the job's `error`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fault {
-    /// A kebab-case code: the adapter's own, or one from [`Blobs`].
-    pub code: &'static str,
-    /// A message for the user.
-    pub detail: String,
-}
-
-impl Fault {
-    pub fn new(code: &'static str, detail: impl Into<String>) -> Fault {
-        Fault { code, detail: detail.into() }
-    }
-}
 
 /// The memory that a method of an [`Adapter`] may use on top of what it has reserved with [`Blobs::reserve`].
 pub const UNRESERVED_BYTES_MAX: u64 = 8 << 20;
@@ -226,7 +213,7 @@ pub struct FinishedStage<'a> {
 }
 
 /// The default [`Adapter::advice`].
-pub const DEFAULT_ADVICE: &str = "it would fail on any agent; check the input and the spec";
+pub const DEFAULT_ADVICE: &str = "correct the spec or its input files; an unchanged retry is likely to fail again";
 
 /// The hub's side of one kind of job.
 ///
@@ -339,8 +326,7 @@ pub trait Adapter: Sync + Send + Debug {
         false
     }
 
-    /// Explains a permanent error and how to fix it, as a clause of the job's `error.detail`. The log records this
-    /// text.
+    /// Says how to fix a permanent error or a [`Fault`], in words that suit every client. The log does not record it.
     fn advice(&self, _code: &str) -> &'static str {
         DEFAULT_ADVICE
     }

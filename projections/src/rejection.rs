@@ -1,6 +1,7 @@
 //! Reasons for rejecting a command. Each maps to one problem type of the API.
 
 use crate::adapter::SpecFault;
+use crate::remedy::Remedy;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
@@ -27,6 +28,9 @@ pub enum Rejection {
     /// One or more fields are invalid.
     #[error("{}", first_of(.0))]
     Invalid(Vec<FieldFault>),
+    /// One or more fields refer to a job or a blob that cannot be used.
+    #[error("{}", first_of(.0))]
+    BadReference(Vec<FieldFault>, Remedy),
     /// The object does not exist, or belongs to another project.
     #[error("{0} does not exist")]
     NotFound(String),
@@ -44,7 +48,7 @@ pub enum Rejection {
     IdempotencyFull,
     /// No agent meets the job's requirements, or has the consent to run it.
     #[error("{detail}")]
-    Unschedulable { detail: String, fix: String },
+    Unschedulable { detail: String, remedies: Vec<Remedy> },
     /// The project has insufficient credits or quota.
     #[error("{detail}")]
     QuotaExceeded { detail: String },

@@ -8,6 +8,7 @@ mod purity;
 mod shell;
 mod source;
 mod tree;
+mod wording;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Violation {

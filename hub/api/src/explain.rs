@@ -1,5 +1,6 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
+use crate::remedy::Suggestion;
 use crate::schema;
 use forge_projections::explain as source;
 use serde::{Deserialize, Serialize};
@@ -54,17 +55,6 @@ pub struct AgentVerdict {
     pub lease: Option<String>,
 }
 
-/// A change that would get the work scheduled sooner.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct Suggestion {
-    #[schema(example = "remove requirements.gpu")]
-    pub change: String,
-    /// The CLI command that makes the change, if there is one.
-    pub command: Option<String>,
-    /// How many more agents would meet the requirements.
-    pub additional_agents: Option<u64>,
-}
-
 /// What a job or shard costs its project, in credits.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Cost {
@@ -111,11 +101,6 @@ pub struct LastFailure {
 impl From<source::Explanation> for Explanation {
     fn from(source: source::Explanation) -> Explanation {
         let step = |source::Step { filter, remaining }| FunnelStep { filter, remaining };
-        let suggestion = |source::Suggestion { change, command, additional_agents }| Suggestion {
-            change,
-            command,
-            additional_agents,
-        };
         let agent = |agent: source::AgentVerdict| AgentVerdict {
             id: agent.id.to_string(),
             provider: agent.provider.to_string(),
@@ -139,7 +124,7 @@ impl From<source::Explanation> for Explanation {
             since_index: source.since_index.map(|index| index.0),
             funnel: source.funnel.into_iter().map(step).collect(),
             agents: source.agents.into_iter().map(agent).collect(),
-            suggestions: source.suggestions.into_iter().map(suggestion).collect(),
+            suggestions: source.suggestions.into_iter().map(Suggestion::from).collect(),
             cost: source.cost.map(cost),
             last_failure: None,
         }

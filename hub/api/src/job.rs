@@ -3,11 +3,12 @@
 use crate::dependency::JobDependency;
 use crate::explain::Reason;
 use crate::file::InputFile;
+use crate::remedy::{self, Suggestion};
 use crate::resources::Resources;
 use crate::running::{self, RunningShards};
 use crate::{schema, submit, text};
 use forge_event::*;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Explainer, message};
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
@@ -132,6 +133,8 @@ pub struct JobResult {
 pub struct JobError {
     pub code: String,
     pub detail: String,
+    /// What would help.
+    pub suggestions: Vec<Suggestion>,
 }
 
 /// A job and its current status.
@@ -247,7 +250,11 @@ impl Job {
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
             result: result(id, job, world),
-            error: job.error.as_ref().map(|e| JobError { code: e.code.clone(), detail: e.detail.clone() }),
+            error: job.error.as_ref().map(|failure| JobError {
+                code: failure.code().into(),
+                detail: message::of_job(id, failure),
+                suggestions: remedy::of_job(id, job, adapters),
+            }),
             wrong_results: job.ended.map(|_| job.wrong_result_count),
             updated_index: Job::last_change(job, world).0,
             updated_at: job.updated_at.to_string(),
@@ -279,7 +286,7 @@ impl Job {
 
 fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
     let verified = job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count);
-    let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
+    let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
         planned: job.shard_count,
         queued: job.queued_count(),

@@ -44,6 +44,7 @@ pub mod plan;
 pub mod problem;
 pub mod project;
 pub mod readable;
+pub mod remedy;
 pub mod report;
 pub mod requests;
 pub mod resources;

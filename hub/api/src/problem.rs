@@ -1,7 +1,8 @@
 //! Error responses: `application/problem+json` (RFC 9457).
 
 use crate::code::Code;
-use forge_projections::{CommandError, FieldFault, NotAccepting, Rejection};
+use crate::remedy::Suggestion;
+use forge_projections::{CommandError, FieldFault, NotAccepting, Rejection, Remedy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -23,7 +24,7 @@ pub struct FieldError {
 /// ```
 /// use forge_api::{Code, Problem};
 ///
-/// let problem = Problem::not_found("job j1842").with_fix("run `forge job list`");
+/// let problem = Problem::not_found("job j1842").with_fix("check the ID");
 /// let body = problem.to_value();
 /// assert_eq!(body["status"], 404);
 /// assert_eq!(Problem::from_value(&body).map(|problem| problem.code), Some(Code::NotFound));
@@ -61,6 +62,9 @@ pub struct ProblemBody {
     pub errors: Vec<FieldError>,
     /// Human-readable suggestions.
     pub fix: Vec<String>,
+    /// If present, the steps of `fix` in the terms of each client.
+    #[serde(default)]
+    pub suggestions: Vec<Suggestion>,
 }
 
 /// An entry in the index of problem codes.
@@ -126,6 +130,19 @@ impl Problem {
     pub fn with_fix(mut self, fix: impl Into<String>) -> Problem {
         self.fix.push(fix.into());
         self
+    }
+
+    /// Sets the fixes to rows of the [table of remedies](crate::remedy).
+    pub fn with_remedies(self, remedies: impl IntoIterator<Item: Into<Suggestion>>) -> Problem {
+        let steps: Vec<Suggestion> = remedies.into_iter().map(Into::into).collect();
+        Problem { fix: steps.iter().map(|step| step.change.clone()).collect(), ..self }
+            .with("suggestions", json!(steps))
+    }
+
+    /// Returns the fixes as the CLI shows them.
+    pub fn fixes_for_cli(&self) -> Vec<String> {
+        let steps = self.more.get("suggestions").and_then(|steps| Vec::<Suggestion>::deserialize(steps).ok());
+        steps.map_or_else(|| self.fix.clone(), |steps| steps.iter().map(Suggestion::for_cli).collect())
     }
 
     /// Adds an extension member.
@@ -201,6 +218,7 @@ impl From<Rejection> for Problem {
         let detail = rejection.to_string();
         match rejection {
             Rejection::Invalid(faults) => Problem::fields(faults),
+            Rejection::BadReference(faults, remedy) => Problem::fields(faults).with_remedies([remedy]),
             Rejection::NotFound(what) => Problem::not_found(what),
             Rejection::InvalidTransition { .. } => Problem::new(Code::InvalidTransition, detail),
             Rejection::IdempotencyKeyReuse { first } => {
@@ -208,9 +226,9 @@ impl From<Rejection> for Problem {
             }
             Rejection::IdempotencyInFlight => Problem::new(Code::IdempotencyInFlight, detail),
             Rejection::IdempotencyFull | Rejection::TooManyJobs { .. } => Problem::new(Code::RateLimited, detail),
-            Rejection::Unschedulable { fix, .. } => Problem::new(Code::Unschedulable, detail)
-                .with_fix(fix)
-                .with_fix("set \"allow_wait\": true to wait for a matching agent"),
+            Rejection::Unschedulable { remedies, .. } => {
+                Problem::new(Code::Unschedulable, detail).with_remedies(remedies.into_iter().chain([Remedy::AllowWait]))
+            }
             Rejection::QuotaExceeded { .. } => Problem::new(Code::QuotaExceeded, detail),
             Rejection::StaleEtag { .. } => Problem::new(Code::StaleEtag, detail),
             Rejection::Forbidden { .. } => Problem::new(Code::Forbidden, detail),

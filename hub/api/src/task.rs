@@ -1,12 +1,14 @@
 //! The tasks of a `command` or `python` job.
 
-use crate::job::{Job, TaskProgress};
+use crate::job::TaskProgress;
 use crate::readable::{binary_bytes, span};
+use crate::remedy::{self, Suggestion};
 use crate::text;
 use forge_adapters::command::{
     Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, TaskResult, TaskValue, Tasks,
 };
-use forge_event::{ShardAbandoned, named};
+use forge_event::{Abandonment, named};
+use forge_projections::explain::message;
 use forge_projections::{RowOutcome, TaskRow};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -97,6 +99,9 @@ pub struct Task {
     /// Why the task failed, for people to read.
     #[schema(example = "exited with code 3")]
     pub detail: Option<String>,
+    /// What would help. Absent unless the task has failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suggestions: Vec<Suggestion>,
     pub exit_code: Option<u8>,
     pub signal: Option<u8>,
     /// The task's parameters, in the order of the spec. Every value is a string.
@@ -128,7 +133,8 @@ impl Task {
     /// `attempt`, which depend on the scheduler until then.
     pub fn of(tasks: &Tasks, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
         let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
-        if let Some(TaskFailure { cause, signal, detail, .. }) = row.and_then(TaskFailure::of) {
+        if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(TaskFailure::of)) {
+            task.suggestions = remedy::of_task(row, cause);
             (task.cause, task.signal, task.detail) = (Some(cause), signal, Some(detail));
         }
         if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
@@ -174,10 +180,10 @@ impl TaskFailure {
         };
         let result = match &row.outcome {
             _ if row.has_succeeded => return None,
-            RowOutcome::Abandoned { code, detail } if code == ShardAbandoned::LOST => {
-                return Some(failure(Cause::Lost, detail));
+            RowOutcome::Abandoned(why) => {
+                let cause = if matches!(why, Abandonment::Reported(_)) { Cause::NotStarted } else { Cause::Lost };
+                return Some(failure(cause, &message::of_task(why)));
             }
-            RowOutcome::Abandoned { detail, .. } => return Some(failure(Cause::NotStarted, detail)),
             RowOutcome::Result(bytes) => TaskResult::decode(bytes)?,
         };
         Some(match result.outcome {
@@ -208,34 +214,12 @@ impl TaskFailure {
             ),
             Outcome::TooManyOutputs => {
                 let detail = format!(
-                    "produced more than {OUTPUTS_MAX} output files or {} KiB of paths, so none was kept; write them into an archive",
+                    "produced more than {OUTPUTS_MAX} output files or {} KiB of paths, so none was kept",
                     OUTPUT_PATHS_BYTES_MAX >> 10
                 );
                 failure(Cause::TooManyOutputs, &detail)
             }
         })
-    }
-}
-
-/// Returns what helps against a cause of failure.
-pub fn advice(job: &Job, cause: Cause) -> &'static str {
-    let is_python = job.kind == forge_adapters::python::KIND;
-    match cause {
-        Cause::Exit if is_python => "The function ended its interpreter instead of returning. Check stderr.",
-        Cause::NotStarted if is_python => "Check that the agents can start Python and install the job’s packages.",
-        Cause::Exit => "Check stderr. If the failure is temporary, retry, or run with `--retries N`.",
-        Cause::Signal => "The program crashed or was killed. Check stderr.",
-        Cause::Exception => "The traceback is on stderr. If the failure is temporary, retry, or pass `retries=N`.",
-        Cause::Timeout => "Retry with a longer time limit.",
-        Cause::OutOfMemory => "Retry with more memory.",
-        Cause::OutOfDisk => "Retry with more scratch space.",
-        Cause::MissingOutput => {
-            "Check that `--output` names what the program writes, relative to its working directory."
-        }
-        Cause::UnsafeOutput => "Write regular files, or put links and special files into an archive.",
-        Cause::TooManyOutputs => "Put the files into an archive, and declare that as the output.",
-        Cause::Lost => "Its agents crashed or disconnected. Check them, then retry.",
-        Cause::NotStarted => "Check that the program is installed on the agents, or send it along with `--input`.",
     }
 }
 
@@ -248,6 +232,8 @@ pub struct FailureGroup {
     pub count: u64,
     /// The `detail` of the first of these tasks.
     pub detail: String,
+    /// What would help.
+    pub suggestions: Vec<Suggestion>,
     /// The first few of them.
     pub tasks: Vec<u32>,
 }

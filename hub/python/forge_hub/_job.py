@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from . import _display, _options, _program
 from ._progress import Watch
 from ._transport import Transport
-from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError
+from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -91,7 +91,7 @@ class Job(Generic[T]):
     def explain(self) -> str:
         """Return why the job is in its current state, and what would help."""
         explanation = self._transport.json("GET", f"{self._path}/explain")
-        return "\n".join([explanation["headline"], *(f"hint: {each['change']}" for each in explanation["suggestions"])])
+        return "\n".join([explanation["headline"], *(f"hint: {hint}" for hint in hints(explanation))])
 
     def cancel(self) -> bool:
         """Cancel the job, and return False if it had already succeeded or failed. Finished tasks keep their results."""
@@ -183,7 +183,7 @@ class Job(Generic[T]):
         if self._status["state"] == "cancelled":
             return JobCancelledError(f"job {self.id} was cancelled", "cancelled", job_id=self.id)
         error = self._status["error"]
-        return JobFailedError(f"job {self.id} failed: {error['detail']}", error["code"], job_id=self.id)
+        return JobFailedError(f"job {self.id} failed: {error['detail']}", error["code"], hints(error), self.id)
 
     def _retry_request(self) -> dict[str, Any]:
         return {}

@@ -91,7 +91,7 @@ class Output:
             self._admitted.add(task)
         elif task not in self._admitted and not self._is_full:
             self._is_full = True
-            hint = f"`forge job logs {self._job_id}` has the rest"
+            hint = f"`hub.job('{self._job_id}').log(task)` has the rest"
             write(f"More than {TASKS_MAX} tasks have printed or raised something; {hint}.", sys.stderr)
         return task in self._admitted
 
@@ -132,5 +132,5 @@ class Output:
             lines = (line.rstrip("\r").rpartition("\r")[2] for line in text.decode(errors="replace").split("\n"))
             write("\n".join(prefix + line for line in lines), getattr(sys, stream.name))
         if stream.is_truncated:
-            command = f"forge job logs {self._job_id} --task {stream.task}"
+            command = f"hub.job('{self._job_id}').log({stream.task}, '{stream.name}')"
             write(f"{prefix}({stream.name} is truncated; `{command}` shows its start and its end)", sys.stderr)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
@@ -17,6 +18,9 @@ from ._transport import Transport
 
 #: The HTTP status that corresponds to each exit code of the program.
 _STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
+#: An option in one of the program's own messages, and those whose keyword argument has another name.
+_OPTION = re.compile(r"`--([a-z][a-z-]*)(?:[ =]([^`]+))?`")
+_KEYWORDS = {"input": "inputs", "output": "outputs", "label": "labels", "region": "regions"}
 
 
 def find() -> str:
@@ -55,7 +59,7 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
             encoding="utf-8",
             errors="replace",
         )
-    lines = process.stderr.splitlines()
+    lines = _OPTION.sub(_as_keyword, process.stderr).splitlines()
     if process.returncode != 0:
         try:
             problem = dict(json.loads(lines[-1]))
@@ -66,3 +70,10 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
         if line.startswith("warning: "):
             warnings.warn(line.removeprefix("warning: "), errors.ForgeWarning, stacklevel=4)
     return process.stdout
+
+
+def _as_keyword(option: re.Match[str]) -> str:
+    name, value = option.groups()
+    # The text is JSON, in which single quotes need no escape.
+    quoted = "'" + value.strip("'") + "'" if value else ""
+    return f"`{_KEYWORDS.get(name, name.replace('-', '_'))}={quoted}`"

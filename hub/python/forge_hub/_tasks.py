@@ -12,7 +12,7 @@ from . import _blobs, _display
 from ._job import Job
 from ._output import log_chunks
 from ._transport import Transport
-from .errors import JobError, JobFailedError
+from .errors import JobError, JobFailedError, hints
 
 if TYPE_CHECKING:
     import pandas
@@ -146,8 +146,7 @@ class TaskJob(Job[T]):
             start = max(0, written - STDERR_BYTES_MAX)
             if tail := _read_log(self._transport, f"{self._path}/tasks/{first}/log", "stderr", start).strip():
                 lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
-        job = f'hub.job("{self.id}")'
-        fixes = [f"`{job}.tasks()` has all results, and `{job}.retry()` runs only the tasks that did not succeed"]
+        fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
         return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
 
 

@@ -11,6 +11,7 @@ import re
 import struct
 import time
 from collections.abc import Iterator, Mapping
+from importlib.resources import files
 from typing import Any, NamedTuple, TypeVar, cast
 
 from . import _pickling
@@ -18,7 +19,7 @@ from ._output import Output
 from ._progress import Watch
 from ._tasks import TaskJob
 from ._transport import Transport
-from .errors import AuthenticationError, CallError, JobError
+from .errors import AuthenticationError, CallError, JobError, hints
 
 T = TypeVar("T")
 
@@ -33,11 +34,8 @@ _WITHOUT_VALUE = 2
 _RETURNED, _RAISED = 0, 1
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
-_FIXES = {
-    "timeout": "raise `time_limit=`",
-    "out_of_memory": "raise `memory=`, or set `max_memory=` to retry with more",
-    "out_of_disk": "raise `disk=`",
-}
+#: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
+_REMEDIES = json.loads(files("forge_hub").joinpath("_remedies.json").read_bytes())
 #: For code that works in the caller's process but not on a worker, by a pattern of the exception.
 _EXCEPTION_FIXES = {
     "^FileNotFoundError": "a call cannot see your files; read them first, and pass their contents",
@@ -149,11 +147,8 @@ class PythonJob(TaskJob[T]):
 
     def _error(self) -> JobError:
         error = super()._error()
-        if error.code == "quota-exceeded":
-            if (calls := self._layout().batch_size) > 1:
-                error.fixes.append(f"each task makes {calls} calls, and reserves the price of all their time limits")
-            retry = f'`hub.job("{self.id}").retry(time_limit="1m")`'
-            error.fixes.append(f"pass a realistic `time_limit=` for one call, or continue this job as in {retry}")
+        if error.code == "quota-exceeded" and (calls := self._layout().batch_size) > 1:
+            error.fixes.insert(0, f"each task makes {calls} calls, and reserves the price of all their time limits")
         return error
 
     def _completed_since(self, position: int) -> list[int]:
@@ -238,7 +233,7 @@ class PythonJob(TaskJob[T]):
                 if row["task"] in without_value:
                     without_value.remove(row["task"])
                     for item in self._layout().of(row["task"]):
-                        self._fail(item, self._call_error(item, row["cause"], f"failed: {row['detail']}"))
+                        self._fail(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row))
                 if not without_value:
                     break
         if printed and self._output:
@@ -284,8 +279,8 @@ class PythonJob(TaskJob[T]):
                 return original
         return error
 
-    def _call_error(self, item: int, cause: str, what: str) -> CallError:
-        fixes = [_FIXES[cause]] if cause in _FIXES else []
+    def _call_error(self, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
+        fixes = hints(row or _REMEDIES.get(cause, {}))
         if self._layout().items > 1:
             fixes.append(f'`hub.job("{self.id}").result(return_exceptions=True)` has the values of the other calls')
         subject = "the call" if self._is_single else f"call {item}"

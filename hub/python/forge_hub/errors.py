@@ -115,6 +115,12 @@ _BY_STATUS: dict[int, type[ForgeError]] = {
 _TRANSIENT_CONFLICTS = ("idempotency-in-flight", "offset-mismatch")
 
 
+def hints(subject: Mapping[str, Any]) -> list[str]:
+    """Return the hub's suggestions for an error, a task or an explanation, in Python's terms."""
+    steps = subject.get("suggestions") or ()
+    return [step["change"] + (f": `{step['python']}`" if step["python"] else "") for step in steps]
+
+
 def from_problem(status: int, problem: Mapping[str, Any]) -> ForgeError:
     """Return the exception for an error response with this HTTP status and RFC 9457 body."""
     code = problem.get("code")
@@ -122,6 +128,6 @@ def from_problem(status: int, problem: Mapping[str, Any]) -> ForgeError:
     others = [field for field in problem.get("errors") or () if field["detail"] not in detail]
     detail = "\n".join([detail, *(f"{field['pointer']}: {field['detail']}" for field in others)])
     kind = UnavailableError if code in _TRANSIENT_CONFLICTS else _BY_STATUS.get(status, ForgeError)
-    error = kind(detail, code, problem.get("fix") or ())
+    error = kind(detail, code, hints(problem) or problem.get("fix") or ())
     error.problem = dict(problem)
     return error

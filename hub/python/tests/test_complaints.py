@@ -115,7 +115,7 @@ def test_output_of_many_calls_is_bounded(
     monkeypatch.setattr(_output, "TASKS_MAX", 3)
     hub.map(print, range(10))
     shown = capsys.readouterr()
-    assert len(shown.out.splitlines()) == 3 and shown.err.count("forge job logs") == 1
+    assert len(shown.out.splitlines()) == 3 and shown.err.count(").log(") == 1
 
 
 def test_results_outlive_a_killed_client(hub: LocalClient) -> None:

@@ -14,8 +14,8 @@ pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
 use crate::blocking::spawn_blocking;
+use forge_event::{DurationMs, EffectFailure};
 use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
-use forge_projections::jobs::Failure;
 use queue::{EXPRESS_BYTES, Queue};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -80,24 +80,15 @@ pub enum WorkError {
     Panicked,
 }
 
-/// The error code for [`WorkError::TooLarge`], both of a rejected field and of a failed job.
-pub const MEMORY_EXCEEDED: &str = Failure::HUB_MEMORY;
-
-/// Returns the advice for work that is too large.
-pub fn memory_fix(cause: MemoryCause) -> String {
-    format!("{}, or ask the operator to raise `--work-memory`", cause.fix)
-}
-
-impl WorkError {
-    /// Returns the code and the message with which a job fails. `activity` is the subject, such as "planning".
-    pub fn failure(&self, activity: &str) -> (&'static str, String) {
-        match self {
-            WorkError::TooLarge { cause, .. } => {
-                (MEMORY_EXCEEDED, format!("{}: {activity} {self}; {}", cause.pointer, memory_fix(*cause)))
+impl From<WorkError> for EffectFailure {
+    fn from(error: WorkError) -> EffectFailure {
+        match error {
+            WorkError::TooLarge { bytes, bytes_max, cause } => {
+                EffectFailure::Memory { pointer: cause.pointer.into(), bytes, limit: bytes_max }
             }
-            WorkError::TimedOut => ("effect-timeout", format!("{activity} {self}")),
-            WorkError::Panicked => ("effect-panicked", format!("{activity} {self}")),
-            WorkError::QueueFull => ("overloaded", self.to_string()),
+            WorkError::TimedOut => EffectFailure::TimedOut(DurationMs(RUN_TIMEOUT.as_millis() as u64)),
+            WorkError::Panicked => EffectFailure::Panicked,
+            WorkError::QueueFull => EffectFailure::Overloaded,
         }
     }
 }

@@ -98,19 +98,14 @@ async fn work_runs_again_once_its_reservation_is_free() {
 }
 
 #[tokio::test]
-async fn work_that_can_never_fit_names_the_field_and_the_fix() {
+async fn work_that_can_never_fit_names_the_field() {
     let budget = Budget::new(WorkMemory::default());
     let work = budget.run(lane(1, Class::Effect), |meter| {
         meter.hold(300 * MIB, MemoryCause { pointer: "/shard_cells", fix: "use larger shards" })?;
         meter.watch(&NoBlobs).reserve(400 * MIB, CAUSE)
     });
-    let (code, detail) = work.await.expect_err("the sum is too large").failure("planning");
-    assert_eq!(code, MEMORY_EXCEEDED);
-    assert_eq!(
-        detail,
-        "/spec/tile: planning needs 708 MiB of memory on the hub, which exceeds the limit of 640 MiB; \
-        use smaller tiles, or ask the operator to raise `--work-memory`"
-    );
+    let failure = EffectFailure::from(work.await.expect_err("the sum is too large"));
+    assert_eq!(failure, EffectFailure::Memory { pointer: "/spec/tile".into(), bytes: 708 * MIB, limit: 640 * MIB });
 }
 
 #[tokio::test]

@@ -1,18 +1,15 @@
 //! Runs the checks that read a result's blobs within the node's budget, and fails the jobs whose checks crash it.
 
 use super::Dispatcher;
-use crate::budget::{Class, Lane, Meter};
+use crate::budget::{Class, Lane, Meter, WorkError};
 use crate::handle::Hub;
 use crate::storage::blobs::View;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
-use forge_projections::jobs::Failure;
 use forge_projections::{Command, CommandError};
 use std::sync::Arc;
 use std::time::Duration;
 
-const ACTIVITY: &str = "checking a result";
-const CRASHED: &str = "a hub node died twice while it was checking the same result; the job's input may crash the hub";
 /// Delay between attempts to fail a job after a crash.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -30,7 +27,7 @@ pub async fn run(
     let id = (job, result);
     if crashes.is_guilty(id) {
         fail_job(hub, job).await;
-        return Err(Fault::new(Failure::CRASHED, CRASHED));
+        return Err(Fault::new("effect-crashed", ""));
     }
     let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
     let work = move |meter: &Meter| {
@@ -52,7 +49,14 @@ pub async fn run(
     let (code, detail) = match outcome {
         Ok(Ok(bits)) => return Ok(bits),
         Ok(Err(fault)) => (fault.code, fault.detail),
-        Err(error) => error.failure(ACTIVITY),
+        // This becomes the attempt's log, so it has only the measurements.
+        Err(WorkError::TooLarge { bytes, bytes_max, cause }) => (
+            Failure::HUB_MEMORY,
+            format!("{}: {} MiB > {} MiB", cause.pointer, bytes.div_ceil(1 << 20), bytes_max >> 20),
+        ),
+        Err(WorkError::TimedOut) => ("effect-timeout", String::new()),
+        Err(WorkError::Panicked) => ("effect-panicked", String::new()),
+        Err(WorkError::QueueFull) => ("overloaded", String::new()),
     };
     tracing::warn!(%job, code, detail, "failed to validate result");
     Err(Fault { code, detail })
@@ -60,8 +64,7 @@ pub async fn run(
 
 /// Fails a job whose check is guilty, and returns whether it has certainly ended.
 async fn fail_job(hub: &Hub, job: JobId) -> bool {
-    let (code, detail) = (Failure::CRASHED.into(), CRASHED.into());
-    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, code, detail };
+    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, failure: EffectFailure::Crashed };
     matches!(hub.command(Command::Fact(failed.into())).await, Ok(_) | Err(CommandError::Rejected(_)))
 }
 

@@ -2,9 +2,9 @@
 
 use super::request::ApiRequest;
 use super::response::ApiError;
-use crate::budget::{Class, Lane, MEMORY_EXCEEDED, Meter, WorkError, memory_fix};
-use forge_api::{Code, Problem};
-use forge_event::ProjectId;
+use crate::budget::{Class, Lane, Meter, WorkError};
+use forge_api::{Code, Problem, remedy};
+use forge_event::{Failure, ProjectId};
 use forge_projections::FieldFault;
 
 /// Runs `work` on a thread, in the turn of `project`. It is stopped if the client leaves or the request times out.
@@ -21,10 +21,11 @@ pub async fn run<T: Send + 'static>(
     Ok(outcome.map_err(|error| match error {
         WorkError::TooLarge { cause, .. } => Problem::fields(vec![FieldFault {
             pointer: cause.pointer.into(),
-            code: MEMORY_EXCEEDED.into(),
+            code: Failure::HUB_MEMORY.into(),
             detail: format!("reading the inputs {error}"),
-            fix: Some(memory_fix(cause)),
-        }]),
+            fix: None,
+        }])
+        .with_remedies(remedy::hub_memory(cause.fix)),
         WorkError::QueueFull => Problem::new(Code::RateLimited, error.to_string()),
         WorkError::TimedOut => {
             Problem::new(Code::Overloaded, "the request timed out and was stopped; try again or use another node")

@@ -6,11 +6,9 @@ use crate::handle::Hub;
 use crate::storage::blobs::View;
 use forge_api::text;
 use forge_event::*;
-use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, MemoryCause};
+use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, MemoryCause};
 use tokio::runtime::Handle;
 
-/// Maximum length of a failure's message. The leader rejects a longer one, which would leave the effect running.
-const DETAIL_BYTES_MAX: usize = 4096;
 /// Memory per byte of a stage's accumulators. They are copied and merged, and adapters encode and decode them again.
 const ACCUMULATOR_FACTOR: u64 = 8;
 const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "use fewer, larger shards" };
@@ -25,16 +23,26 @@ pub(super) struct Context<'a> {
 
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
-    let failed = |code: &str, detail: &str| -> Fact {
-        EffectFailed { effect, try_number, code: code.into(), detail: text::clean(detail, DETAIL_BYTES_MAX) }.into()
-    };
-    if let EffectId::Plan { job, stage: 0 } | EffectId::List { job } = effect
-        && let Err(fault) = inputs::hold_listed(planner, project, job).await
-    {
-        return failed(fault.code, &fault.detail);
+    try_run(planner, project, effect, try_number).await.unwrap_or_else(|mut failure| {
+        if let EffectFailure::Reported(reported) = &mut failure {
+            // The leader rejects a longer one, which would leave the effect running.
+            reported.text = text::clean(&reported.text, limits::ATTEMPT_LOG_BYTES_MAX);
+        }
+        EffectFailed { effect, try_number, failure }.into()
+    })
+}
+
+async fn try_run(
+    planner: &Planner,
+    project: ProjectId,
+    effect: EffectId,
+    try_number: u8,
+) -> Result<Fact, EffectFailure> {
+    if let EffectId::Plan { job, stage: 0 } | EffectId::List { job } = effect {
+        inputs::hold_listed(planner, project, job).await?;
     }
     if let EffectId::List { job } = effect {
-        return JobInputsListed { job, digests: Vec::new(), is_complete: true }.into();
+        return Ok(JobInputsListed { job, digests: Vec::new(), is_complete: true }.into());
     }
     let Planner { hub, blobs: store, budget } = planner.clone();
     let runtime = Handle::current();
@@ -49,16 +57,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         }
     };
-    let (code, detail) = match budget.run(Lane { project: Some(project), class: Class::Effect }, work).await {
-        Ok(Ok(fact)) => return fact,
-        Ok(Err(fault)) => (fault.code, fault.detail),
-        Err(error) => error.failure(if matches!(effect, EffectId::Plan { .. }) { "planning" } else { "reduction" }),
-    };
-    failed(code, &detail)
-}
-
-pub(super) fn fault(code: &'static str, detail: String) -> Fault {
-    Fault { code, detail }
+    budget.run(Lane { project: Some(project), class: Class::Effect }, work).await?
 }
 
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is
@@ -66,8 +65,8 @@ pub(super) fn fault(code: &'static str, detail: String) -> Fault {
 pub(super) fn with_adapter<R>(
     Context { hub, meter, blobs }: Context<'_>,
     job: JobId,
-    call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, Fault>,
-) -> Result<R, Fault> {
+    call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
+) -> Result<R, EffectFailure> {
     let known = hub.read(|w| {
         let state = w.jobs.get(job)?;
         let stages = state
@@ -75,9 +74,9 @@ pub(super) fn with_adapter<R>(
             .map(|(number, stage)| (stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
         Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
     });
-    let (submitted, stages) = known.ok_or_else(|| fault("job-unknown", format!("job {job} not found on this node")))?;
+    let (submitted, stages) = known.ok_or(EffectFailure::JobUnreadable)?;
     let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
-    let adapter = adapter.ok_or_else(|| fault("unknown-kind", format!("unknown job kind `{}`", submitted.kind)))?;
+    let adapter = adapter.ok_or(EffectFailure::JobUnreadable)?;
     let stored =
         stages.iter().filter_map(|(stage, stored)| Some(stored.as_ref()?.bytes().min(stage.accumulator_bytes)));
     meter.hold(ACCUMULATOR_FACTOR * stored.sum::<u64>(), ACCUMULATORS)?;
@@ -86,8 +85,7 @@ pub(super) fn with_adapter<R>(
         let decoded = accumulator.as_ref().and_then(|stored| {
             stored.merged(|bytes| adapter.decode_accumulator(&submitted.spec, &stage.plan_body, bytes))
         });
-        let unreadable = || fault("accumulator-unreadable", format!("failed to decode an accumulator of job {job}"));
-        accumulators.push(decoded.ok_or_else(unreadable)?);
+        accumulators.push(decoded.ok_or(EffectFailure::JobUnreadable)?);
     }
     let stages = stages.iter().zip(&accumulators).map(|((stage, _), accumulator)| FinishedStage {
         plan: &stage.plan_body,

@@ -24,8 +24,8 @@ const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on j
 /// succeeded. Call it before planning the first stage.
 ///
 /// # Errors
-/// A fault that becomes the job's `error`.
-pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> Result<(), Fault> {
+/// A failure that becomes the job's `error`.
+pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> Result<(), EffectFailure> {
     let Planner { hub, blobs: store, budget } = planner.clone();
     let known = hub.read(|world| {
         let known = world.jobs.get(job)?;
@@ -39,17 +39,14 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         return Ok(());
     }
     let (runtime, reader) = (Handle::current(), hub.clone());
-    let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, Fault> {
+    let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, EffectFailure> {
         let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(job));
         let blobs = meter.watch(&view);
         let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
         let provided = provided_files(&reader, &after, &blobs)?.into_iter().filter(|file| file.bytes > 0);
         Ok(provided.map(|file| file.digest).chain(listed.into_iter().flatten()).collect())
     };
-    let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await.map_err(|error| {
-        let (code, detail) = error.failure("listing the input files");
-        Fault { code, detail }
-    })??;
+    let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await??;
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
         let digests: Vec<Digest> = hub.read(|world| {
             digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()
@@ -61,7 +58,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         // The planner drops this future when the job or the term ends.
         while let Err(error) = hub.command_as_leader(Command::Fact(fact.clone().into())).await {
             if let CommandError::Rejected(rejection) = error {
-                return Err(Fault::new("blob-missing", format!("an input file is missing: {rejection}")));
+                return Err(Fault::new("blob-missing", rejection.to_string()).into());
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -72,20 +69,14 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
 /// Returns the output files of dependencies that have succeeded, each under its dependency's folder.
 ///
 /// # Errors
-/// A fault that becomes the dependent job's `error`.
-pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<JobFile>, Fault> {
+/// A failure that becomes the dependent job's `error`.
+pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<JobFile>, EffectFailure> {
     let (mut files, mut bytes) = (Vec::new(), 0);
     for (id, folder) in after.iter().filter_map(|dependency| Some((dependency.job, dependency.folder.as_ref()?))) {
-        let deleted =
-            || Fault::new("dependency-deleted", format!("dependency {id} was deleted as this job was submitted"));
-        let dependency = SucceededJob::read(hub, id)?.ok_or_else(deleted)?;
+        let dependency = SucceededJob::read(hub, id)?.ok_or(EffectFailure::DependencyDeleted(id))?;
         let mut add = |mut file: JobFile| {
             if files.len() == INPUTS_MAX {
-                let detail = format!(
-                    "with those of {id}, the dependencies have more than {INPUTS_MAX} output files; have it write \
-                     fewer, or use `--after {id}=` to wait for it without its files"
-                );
-                return Err(Fault::new("too-many-inputs", detail));
+                return Err(EffectFailure::TooManyInputs { dependency: id, limit: INPUTS_MAX as u64 });
             }
             if folder != "." {
                 file.path = format!("{folder}/{}", file.path);
@@ -93,7 +84,7 @@ pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Res
             bytes += 2 * (size_of::<JobFile>() + file.path.len()) as u64;
             files.push(file);
             // In large steps, because the work starts again whenever it needs more.
-            blobs.reserve(bytes.next_power_of_two(), PROVIDED)
+            Ok(blobs.reserve(bytes.next_power_of_two(), PROVIDED)?)
         };
         dependency.visit_files(hub, blobs, &mut add)?;
         if let Some(result) = dependency.job.result.as_ref().filter(|_| dependency.job.tasks.is_none()) {

@@ -1,15 +1,15 @@
 //! Splits the next stage of a job into shards.
 
-use super::effect::{Context, fault, with_adapter};
+use super::effect::{Context, with_adapter};
 use super::inputs::provided_files;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
-use forge_projections::adapter::{Fault, Plan, PlanHints};
+use forge_projections::adapter::{Plan, PlanHints};
 use forge_projections::demand::Demand;
 
 /// # Errors
-/// A fault that becomes the job's `error`.
-pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
+/// A failure that becomes the job's `error`.
+pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, EffectFailure> {
     let known = context.hub.read(|w| {
         let state = w.jobs.get(job)?;
         Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&Demand::of_job(&state.submitted))))
@@ -19,10 +19,10 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
     let hints = PlanHints { shard_cells, slots };
     let after = context.hub.read(|w| w.jobs.get(job).filter(|_| stage == 0).map(|job| job.submitted.after.clone()));
     let plan = with_adapter(context, job, |adapter, past, blobs| {
-        match &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?[..] {
+        Ok(match &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?[..] {
             [] => adapter.plan(past, hints, blobs),
             files => adapter.plan_with_files(past.spec, hints, files, blobs),
-        }
+        }?)
     })?;
     let shards = shards(&plan, first)?;
     let Plan { last, body, .. } = plan;
@@ -30,17 +30,13 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
 }
 
 /// Returns the plan's shard range, numbered after the shards of earlier stages.
-fn shards(plan: &Plan, first: u64) -> Result<Run, Fault> {
+fn shards(plan: &Plan, first: u64) -> Result<Run, EffectFailure> {
     let end = first + plan.shard_count;
     if plan.shard_count == 0 || end > JOB_SHARDS_MAX {
-        return Err(fault(
-            "plan-too-large",
-            format!("the plan has {end} shards; a job must have between 1 and 2^32 - 1"),
-        ));
+        return Err(EffectFailure::ShardCount(end));
     }
     if plan.body.len() > INLINE_BYTES_MAX {
-        let detail = format!("the plan is {} bytes, exceeding the limit of {INLINE_BYTES_MAX}", plan.body.len());
-        return Err(fault("too-large-inline", detail));
+        return Err(EffectFailure::PlanBytes(plan.body.len() as u64));
     }
     Ok(Run { first: first as u32, last: (end - 1) as u32 })
 }

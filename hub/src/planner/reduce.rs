@@ -3,13 +3,12 @@
 use super::effect::{Context, with_adapter};
 use super::outputs::{Published, publish};
 use forge_event::*;
-use forge_projections::adapter::Fault;
 
 /// # Errors
-/// A fault that becomes the job's `error`.
-pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
+/// A failure that becomes the job's `error`.
+pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Result<Fact, EffectFailure> {
     let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
-        publish(context.hub, job, adapter.kind(), adapter.reduce(past, blobs)?, blobs)
+        Ok(publish(context.hub, job, adapter.kind(), adapter.reduce(past, blobs)?, blobs)?)
     })?;
     tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "reduction finished");
     Ok(JobReduced { job, version, try_number, digest, bytes, document, summary }.into())

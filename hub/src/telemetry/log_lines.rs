@@ -171,7 +171,8 @@ fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &
         }
         Event::JobFailed(e) => {
             let seconds = ended.get(&e.job).map(|job| job.seconds);
-            line!(info, index, "job failed", job = %e.job, seconds, code = e.code, detail = e.detail);
+            let detail = forge_projections::explain::message::of_job(e.job, &e.failure);
+            line!(info, index, "job failed", job = %e.job, seconds, code = e.failure.code(), detail);
         }
         Event::JobCancelled(e) => line!(info, index, "job cancelled", job = %e.job, reason = e.reason, key),
         Event::StagesCompared(StagesCompared { job, changed: Some(stage) }) => {

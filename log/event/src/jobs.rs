@@ -4,6 +4,7 @@ use crate::digest::Digest;
 use crate::id::*;
 use crate::unit::Credits;
 use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, Runs, named};
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -173,8 +174,7 @@ pub struct EffectStarted {
 pub struct EffectFailed {
     pub effect: EffectId,
     pub try_number: u8,
-    pub code: String,
-    pub detail: String,
+    pub failure: crate::EffectFailure,
 }
 
 /// Some of the files that a job's manifest lists or its dependencies provide. It holds them like the inputs in its spec.
@@ -229,8 +229,7 @@ pub struct JobSucceeded {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobFailed {
     pub job: JobId,
-    pub code: String,
-    pub detail: String,
+    pub failure: Box<crate::Failure>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

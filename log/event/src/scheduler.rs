@@ -168,15 +168,7 @@ pub struct ShardAbandoned {
     /// The agent of the last attempt.
     pub agent: AgentId,
     pub shards: Runs,
-    /// The code with which that agent reported its failure, or else [`ShardAbandoned::LOST`].
-    pub code: String,
-    /// A message for the user.
-    pub detail: String,
-}
-
-impl ShardAbandoned {
-    /// The code for a task whose attempts expired, crashed their agents or returned invalid results.
-    pub const LOST: &str = "lost";
+    pub cause: crate::Abandonment,
 }
 
 /// An agent has failed several of a job's tasks in a row, and gets no more of them for a while.

@@ -1,7 +1,7 @@
 //! Explains why an agent is or is not receiving work.
 
 use super::Explainer;
-use super::{Explanation, Reason, Step, Why, describe, time_left};
+use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
 use crate::scheduler::{JobWork, Worker};
 use alloc::format;
@@ -117,12 +117,13 @@ impl Explainer<'_> {
             let cause = match &agent.drain {
                 Some(drain) => {
                     let reason = drain.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-                    format!("An operator drained it{reason}; `forge agents undrain {id}` lifts the drain")
+                    format!("An operator drained it{reason}")
                 }
                 None => "It is shutting down".into(),
             };
             let since = agent.drain.as_ref().map(|drain| drain.index);
-            return Why::new(Reason::Draining, since, format!("{state}. {cause}"));
+            let suggestions = Vec::from_iter(since.map(|_| Remedy::Undrain(id)));
+            return Why { suggestions, ..Why::new(Reason::Draining, since, format!("{state}. {cause}")) };
         }
         if worker.free_leases() == 0 {
             if let Some(why) = self.why_limited_agent(id) {

@@ -1,7 +1,7 @@
 //! Explains the state of a job.
 
 use super::Explainer;
-use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Suggestion, Why, unit_of};
+use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
 use crate::jobs::{Job, JobState};
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
@@ -47,9 +47,7 @@ impl Explainer<'_> {
         }
         if let Some(first) = job.awaited.first() {
             let mut why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
-            let (change, command) =
-                (format!("find out what {first} is waiting for"), Some(format!("forge explain {first}")));
-            why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
+            why.suggestions.push(Remedy::Explain(*first));
             return why;
         }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
@@ -92,13 +90,11 @@ impl Explainer<'_> {
     }
 
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
-        let mut why = Why::new(Reason::JobFinished, ended, outcome(job));
-        why.suggestions = self.remedies(id, job);
+        let mut why = Why::new(Reason::JobFinished, ended, outcome(id, job));
         if self.verification.recalled_at(job).is_some() {
             why.headline +=
                 ", but is recalled: it contains unchecked results from an agent that was later proven wrong";
-            let (change, command) = ("run the job again".into(), Some(format!("forge job retry {id}")));
-            why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
+            why.suggestions.push(Remedy::Rerun(id));
         }
         match job.wrong_result_count {
             0 => {}
@@ -118,8 +114,7 @@ impl Explainer<'_> {
             n => format!(", and {n} running {unit}s are finishing"),
         };
         let mut why = Why::new(Reason::Paused, since, format!("The job is paused: no new {unit}s will start{running}"));
-        let (change, command) = ("resume the job".into(), Some(format!("forge job resume {id}")));
-        why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
+        why.suggestions.push(Remedy::Resume(id));
         Some(why)
     }
 
@@ -142,17 +137,15 @@ impl Explainer<'_> {
             Err(failure) => {
                 let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
                 let headline = match job.running_count() {
-                    0 => format!("The job cannot {verb} yet: {}", failure.detail),
-                    count => format!("The job cannot run more than {count} at once: {}", failure.detail),
+                    0 => format!("The job cannot {verb} yet: {}", message::of_job(id, &failure)),
+                    count => format!("The job cannot run more than {count} at once: {}", message::of_job(id, &failure)),
                 };
                 let mut why = Why::new(Reason::WaitingForCredits, since, headline);
-                let later = if job.has_next_stage() { "; later stages will need more" } else { "" };
-                why.suggestions.extend(self.missing_credits(id, job).map(|missing| Suggestion {
-                    change: format!("add {missing} credits to the project{later}"),
-                    command: Some(format!("forge project credits {} {missing}", job.project())),
-                    ..Suggestion::default()
-                }));
+                let (project, has_next_stage) = (job.project(), job.has_next_stage());
+                let missing = self.missing_credits(id, job);
+                why.suggestions.extend(missing.map(|amount| Remedy::AddCredits { project, amount, has_next_stage }));
                 why.suggestions.extend(self.higher_limit(id, job));
+                why.suggestions.extend((job.tasks.is_some() && job.hold.is_none()).then_some(Remedy::ShortenTimeLimit));
                 why
             }
             Ok(_) if first != Some(id) => {
@@ -170,13 +163,9 @@ impl Explainer<'_> {
     }
 
     /// Suggests the `max_credits` that a job with tasks needs for one more.
-    fn higher_limit(&self, id: JobId, job: &Job) -> Option<Suggestion> {
+    fn higher_limit(&self, id: JobId, job: &Job) -> Option<Remedy> {
         let needed = Escrow::of(self, id)?.hold_for_one();
-        (needed > job.submitted.limits.max_credits()?).then(|| Suggestion {
-            change: format!("raise the job's limit to at least {needed} credits"),
-            command: Some(format!("forge job set {id} --max-credits {needed}")),
-            ..Suggestion::default()
-        })
+        (needed > job.submitted.limits.max_credits()?).then_some(Remedy::RaiseMaxCredits(id, needed))
     }
 
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
@@ -213,12 +202,11 @@ impl Explainer<'_> {
     }
 }
 
-fn outcome(job: &Job) -> String {
-    let (code, detail) = job.error.as_ref().map_or(("", ""), |e| (e.code.as_str(), e.detail.as_str()));
-    match job.state {
-        JobState::Cancelled if detail.is_empty() => "The job was cancelled".into(),
-        JobState::Cancelled => format!("The job was cancelled: {detail}"),
-        JobState::Failed => format!("The job failed ({code}): {detail}"),
-        _ => "The job succeeded".into(),
+fn outcome(id: JobId, job: &Job) -> String {
+    match &job.error {
+        Some(Failure::Cancelled(Some(note))) if !note.is_empty() => format!("The job was cancelled: {note}"),
+        Some(Failure::Cancelled(_)) => "The job was cancelled".into(),
+        Some(failure) => format!("The job failed ({}): {}", failure.code(), message::of_job(id, failure)),
+        None => "The job succeeded".into(),
     }
 }

@@ -6,7 +6,7 @@
 mod agent;
 mod funnel;
 mod job;
-mod remedies;
+pub mod message;
 mod shard;
 mod suggestions;
 mod waiting;
@@ -15,6 +15,7 @@ pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
 use crate::demand::size;
 use crate::jobs::Job;
+use crate::remedy::Remedy;
 use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -136,16 +137,6 @@ pub struct AgentVerdict {
     pub lease: Option<LeaseId>,
 }
 
-/// A change that would get the work scheduled sooner.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Suggestion {
-    pub change: String,
-    /// The CLI command that makes the change, if there is one.
-    pub command: Option<String>,
-    /// How many more agents would meet the requirements.
-    pub additional_agents: Option<u64>,
-}
-
 /// What a job or a shard costs its project.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cost {
@@ -175,7 +166,7 @@ pub struct Explanation {
     pub funnel: Vec<Step>,
     /// Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
-    pub suggestions: Vec<Suggestion>,
+    pub suggestions: Vec<Remedy>,
     /// `None` for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
 }
@@ -245,7 +236,7 @@ struct Why {
     headline: String,
     funnel: Vec<Step>,
     agents: Vec<AgentVerdict>,
-    suggestions: Vec<Suggestion>,
+    suggestions: Vec<Remedy>,
 }
 
 impl Why {

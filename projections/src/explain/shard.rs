@@ -1,6 +1,6 @@
 //! Explains the state of a shard.
 
-use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, describe, time_left, unit_of};
+use super::{AgentVerdict, Cost, Explanation, Reason, Remedy, Verdict, Why, describe, time_left, unit_of};
 use crate::agents::Agent;
 
 use super::Explainer;
@@ -157,9 +157,7 @@ impl Explainer<'_> {
         let available = versions.map(|versions| format!(" (available: {versions})")).unwrap_or_default();
         let obstacle = obstacle.filter(|_| funnel.lacks_consent);
         let (code, headline) = match funnel.stop {
-            Some(Reason::NoAgents) => {
-                (Reason::NoAgents, "No agents are enrolled; run `forge agents invite` to add one".to_string())
-            }
+            Some(Reason::NoAgents) => (Reason::NoAgents, "No agents are enrolled".to_string()),
             Some(Reason::AllAgentsLost) => (Reason::AllAgentsLost, "No eligible agent is connected".to_string()),
             Some(Reason::NoMatchingAgent) => match &obstacle {
                 Some(obstacle) => {
@@ -199,17 +197,15 @@ impl Explainer<'_> {
         let mut why =
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
-        why.suggestions.extend(obstacle.map(|Obstacle { change, command, .. }| Suggestion {
-            change,
-            command,
-            ..Suggestion::default()
-        }));
-        if code == Reason::BehindOtherJobs {
-            why.suggestions.extend(higher_priority(id.job, work));
-        }
-        if code == Reason::ProjectLimit {
-            why.suggestions.extend(self.more_shards(job.project(), unit));
-        }
+        why.suggestions.extend(obstacle.into_iter().flat_map(|obstacle| obstacle.remedies));
+        let (project, quota) = (job.project(), self.tenants[job.project()].quota.shards);
+        why.suggestions.extend(match code {
+            Reason::NoAgents => Some(Remedy::InviteAgent),
+            // The next higher priority doubles the job's share within its project.
+            Reason::BehindOtherJobs if work.priority < 9 => Some(Remedy::RaisePriority(id.job, work.priority + 1)),
+            Reason::ProjectLimit => quota.map(|max| Remedy::RaiseShardQuota(project, max.max(1).saturating_mul(2))),
+            _ => None,
+        });
         why.funnel = funnel.steps;
         why.agents = funnel.agents;
         why
@@ -219,16 +215,6 @@ impl Explainer<'_> {
         let started = self.jobs.load(project).started_count;
         let headline = format!("Project {project} has reached its quota of {started} running {unit}s");
         (Reason::ProjectLimit, headline)
-    }
-
-    /// Suggests doubling the project's quota of running shards.
-    fn more_shards(&self, project: ProjectId, unit: &str) -> Option<Suggestion> {
-        let more = self.tenants.project(project)?.quota.shards?.max(1).saturating_mul(2);
-        Some(Suggestion {
-            change: format!("raise the project's quota to {more} running {unit}s"),
-            command: Some(format!("forge project quota {project} --shards {more}")),
-            ..Suggestion::default()
-        })
     }
 
     pub(super) fn avoids(&self, retry: &Retry) -> bool {
@@ -294,16 +280,6 @@ fn needs(demand: &Demand, unit: &str) -> String {
         resources if resources == Resources::one_core(0) => String::new(),
         resources => format!(". Each {unit} needs {}", describe(resources)),
     }
-}
-
-/// Suggests the next higher priority, which doubles the job's share within its project.
-fn higher_priority(id: JobId, work: &JobWork) -> Option<Suggestion> {
-    let next = Some(work.priority + 1).filter(|next| *next <= 9)?;
-    Some(Suggestion {
-        change: format!("raise the priority from {} to {next}", work.priority),
-        command: Some(format!("forge job set {id} --priority {next}")),
-        ..Suggestion::default()
-    })
 }
 
 fn all_matching(count: u64) -> String {

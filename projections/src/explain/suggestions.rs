@@ -1,7 +1,7 @@
 //! Finds single requirements that would make more agents eligible if they were relaxed.
 
 use super::funnel::Funnel;
-use super::{Reason, SUGGESTIONS_MAX, Suggestion};
+use super::{Reason, Remedy, SUGGESTIONS_MAX};
 
 use super::Explainer;
 use crate::demand::Demand;
@@ -13,7 +13,7 @@ use forge_event::*;
 
 impl Explainer<'_> {
     /// Only what the client `required` can be relaxed, not what the job's shards add to that in their `demand`.
-    pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Suggestion> {
+    pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Remedy> {
         let mut tries: Vec<(String, Demand)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
             let mut relaxed = demand.clone();
@@ -49,12 +49,11 @@ impl Explainer<'_> {
         }
         let tried = tries.into_iter().take(SUGGESTIONS_MAX).filter_map(|(change, relaxed)| {
             let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
-            (adds > 0).then(|| Suggestion { change, additional_agents: Some(adds), ..Suggestion::default() })
+            (adds > 0).then_some(Remedy::Relax(change, adds))
         });
         let missing =
             funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent) && !funnel.lacks_consent);
-        let connect = missing
-            .map(|by| Suggestion { change: format!("connect an agent that matches {by}"), ..Suggestion::default() });
+        let connect = missing.map(|by| Remedy::AddAgent(by.clone(), None, Default::default()));
         tried.chain(connect).collect()
     }
 

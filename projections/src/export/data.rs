@@ -3,6 +3,7 @@
 use super::json::Object;
 use super::request::{canonical_request, changes, dependency, verify_mode};
 use crate::digest::digest_of;
+use crate::explain::message;
 use crate::jobs::Job;
 use crate::verification::JobChecks;
 use crate::world::{EventMetadata, World};
@@ -209,7 +210,10 @@ event_data! { |e, cx|
         plan_body: String = hex(&e.plan_body),
     }
     EffectStarted "effect.started" { effect: String, try_number: u8, node: String }
-    EffectFailed "effect.failed" { effect: String, try_number: u8, code: String, detail: String }
+    EffectFailed "effect.failed" {
+        effect: String, try_number: u8,
+        code: String = e.failure.code().into(), detail: String = message::of_effect(e.effect, &e.failure),
+    }
     JobReduced "job.reduced" {
         effect: String = EffectId::Reduce { job: e.job, version: e.version }.to_string(),
         try_number: u8, version: u32, digest: Digest, bytes: u64,
@@ -226,7 +230,9 @@ event_data! { |e, cx|
         },
         evidence: Digest,
     }
-    JobFailed "job.failed" { code: String, detail: String }
+    JobFailed "job.failed" {
+        code: String = e.failure.code().into(), detail: String = message::of_job(e.job, &e.failure),
+    }
     JobCancelled "job.cancelled" { reason: Option<String> }
     JobRetired "job.retired" { job: String }
     RetentionChanged "retention.changed" {
@@ -241,7 +247,9 @@ event_data! { |e, cx|
     }
     ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
     ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
-    ShardAbandoned "shard.abandoned" { agent: String, shards: Runs, code: String, detail: String }
+    ShardAbandoned "shard.abandoned" {
+        agent: String, shards: Runs, code: String = e.cause.code().into(), detail: String = message::of_task(&e.cause),
+    }
     AgentExcluded "job.agent_excluded" { agent: String, until: String }
     AgentReadmitted "job.agent_readmitted" { agent: String }
     ShardSkipped "shard.skipped" { shards: Runs }

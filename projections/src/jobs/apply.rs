@@ -1,7 +1,7 @@
 //! State transitions of jobs.
 
 use super::dependencies::Unmet;
-use super::{Failure, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage, TaskTimes};
+use super::{Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage, TaskTimes};
 use crate::adapter::Adapter;
 use crate::cluster::Now;
 use alloc::sync::Arc;

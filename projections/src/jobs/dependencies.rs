@@ -1,9 +1,8 @@
 //! Which open jobs depend on which other jobs.
 
-use super::{Failure, JobState};
+use super::JobState;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use alloc::format;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -14,13 +13,6 @@ pub(crate) struct Unmet {
     pub state: JobState,
     /// The event that finished the dependency.
     pub ended: EventIndex,
-}
-
-impl Unmet {
-    /// Returns the failure of the jobs that were waiting for it.
-    pub fn failure(&self) -> Failure {
-        Failure::new(Failure::DEPENDENCY, format!("dependency {} {}", self.dependency, self.state.outcome()))
-    }
 }
 
 /// The dependencies of open jobs. A job can depend only on earlier ones, so there are no cycles.

@@ -108,35 +108,6 @@ pub struct JobResult {
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
-/// Why a job failed or was cancelled.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct Failure {
-    /// A kebab-case code: one of the constants of this type, or one from an adapter.
-    pub code: String,
-    /// A message for the user. It is part of a recorded decision, so rewording it changes the rules.
-    pub detail: String,
-}
-
-impl Failure {
-    pub const DEADLINE: &str = "deadline-exceeded";
-    pub const DEPENDENCY: &str = "dependency-failed";
-    pub const ATTEMPTS: &str = "attempts-exhausted";
-    pub const TASKS: &str = "tasks-failed";
-    pub const EXCEPTIONS: &str = "too-many-exceptions";
-    pub const QUOTA: &str = "quota-exceeded";
-    pub const NO_PRICE: &str = "no-price";
-    pub const CRASHED: &str = "effect-crashed";
-    pub const HUB_MEMORY: &str = "hub-memory-exceeded";
-    pub const SHARD_CRASHED: &str = "shard-crashed";
-    pub const ACCUMULATOR_TOO_LARGE: &str = "accumulator-budget-exceeded";
-    /// Never recorded: the job waits for other jobs to free the memory.
-    pub(crate) const ACCUMULATOR_BUDGET_IN_USE: &str = "accumulator-budget-in-use";
-
-    pub(crate) fn new(code: impl Into<String>, detail: impl Into<String>) -> Failure {
-        Failure { code: code.into(), detail: detail.into() }
-    }
-}
-
 /// A job, open or finished.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Job {

@@ -8,7 +8,7 @@ mod task_times;
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
 pub(crate) use job::BoundStage;
-pub use job::{Failure, Hold, Job, JobResult, JobState, RunningEffect, Stage};
+pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
 pub use task_times::TaskTimes;
 
 use crate::cluster::Cluster;

@@ -114,11 +114,7 @@ pub(super) fn settle(d: &mut Decider<'_>) {
         match escrow.top_up_for_one() {
             Ok(amount) => d.emit(CreditHeld { job: id, project, amount }),
             Err(_) if may_wait => {}
-            Err(mut failure) => {
-                failure.detail +=
-                    &alloc::format!("; finished tasks are kept, and `forge job retry {id} --failed` runs the others");
-                fail(d, id, failure);
-            }
+            Err(failure) => fail(d, id, failure),
         }
     }
 }

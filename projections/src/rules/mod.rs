@@ -45,9 +45,9 @@ use forge_event::*;
 
 /// The version of the rules, which every batch records.
 ///
-/// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision, even
-/// to the text of a failure, or to the digest of the state. A build supports exactly one version.
-pub const RULES_VERSION: RulesVersion = RulesVersion(14);
+/// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision or
+/// to the digest of the state. A build supports exactly one version.
+pub const RULES_VERSION: RulesVersion = RulesVersion(15);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

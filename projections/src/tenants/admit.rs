@@ -105,8 +105,8 @@ impl Tenants {
                 })?;
                 // A key that expires would only postpone the lockout.
                 ensure(!key.is_permanent_admin() || self.permanent_admins.len() > 1, || {
-                    let reason = "it is the last key with `cluster:admin` that does not expire; create another one \
-                                  first, with `forge key create`";
+                    let reason =
+                        "it is the last key with `cluster:admin` that does not expire; create another one first";
                     Rejection::invalid_transition("revoke the key", reason)
                 })
             }

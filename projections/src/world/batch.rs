@@ -1,7 +1,6 @@
 //! Scratch state of the batch that is being applied: the follow-ups that its events leave for its decisions.
 
 use super::RetiredChange;
-use crate::jobs::Failure;
 use crate::ledger::Entry;
 use crate::random::Random;
 use crate::verification::Candidate;
@@ -17,16 +16,9 @@ pub(crate) struct EndedLease {
     pub agent: AgentId,
     /// The decision that has to follow.
     pub requeue: ShardRequeued,
-    pub reported: Option<ReportedFailure>,
+    pub reported: Option<Diagnostic>,
     /// The event that ended the leases.
     pub cause: EventIndex,
-}
-
-/// An agent's account of why an attempt failed.
-#[derive(Clone, Debug)]
-pub(crate) struct ReportedFailure {
-    pub code: String,
-    pub log: String,
 }
 
 /// A running attempt at a shard for which another agent's result has been accepted.

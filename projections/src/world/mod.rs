@@ -5,7 +5,7 @@ mod queries;
 mod retired;
 
 pub use batch::EventMetadata;
-pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, ReportedFailure, UnpaidResults};
+pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
 pub use retired::{RetiredChange, RetiredJob, RowOutcome, TaskRow};
 

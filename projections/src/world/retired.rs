@@ -3,7 +3,6 @@
 use super::World;
 use crate::jobs::Job;
 use crate::verification::JobChecks;
-use alloc::string::String;
 use alloc::sync::Arc;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -42,7 +41,7 @@ pub enum RowOutcome {
     /// The program ran, and this is the result in the adapter's encoding.
     Result(Arc<[u8]>),
     /// No attempt produced a result. See [`ShardAbandoned`].
-    Abandoned { code: String, detail: String },
+    Abandoned(Abandonment),
 }
 
 /// A change to the projection of retired jobs.

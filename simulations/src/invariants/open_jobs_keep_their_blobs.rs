@@ -22,10 +22,8 @@ impl Invariant for OpenJobsKeepTheirBlobs {
         for (index, event) in batch.batch.events() {
             self.0.apply(index, event);
             let is_valid = match event {
-                Event::JobFailed(JobFailed { code, .. })
-                | Event::ShardReportedFailed(ShardReportedFailed { code, .. }) => {
-                    !HUB_FAILURES.contains(&code.as_str())
-                }
+                Event::JobFailed(e) => !HUB_FAILURES.contains(&e.failure.code()),
+                Event::ShardReportedFailed(e) => !HUB_FAILURES.contains(&e.code.as_str()),
                 Event::BlobDeleted(e) => self.0.of_open_jobs().all(|(_, digest)| digest != e.digest),
                 _ => true,
             };

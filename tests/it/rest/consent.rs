@@ -13,7 +13,10 @@ async fn project_decides_which_providers_run_its_commands() {
     let mut cluster = LocalCluster::start().await;
     let admin = cluster.client();
     let rejected = admin.post("/v1/jobs", command()).await.is(422).json();
-    assert!(rejected["fix"][0].as_str().is_some_and(|fix| fix.contains("--allow-commands p4")), "{rejected}");
+    assert!(
+        rejected["suggestions"][0]["command"].as_str().is_some_and(|fix| fix.contains("--allow-commands p4")),
+        "{rejected}"
+    );
 
     let agent = cluster.start_command_agents(1, 2).await.remove(0);
     let provider = admin.get(&format!("/v1/agents/{agent}")).await.is(200).text("provider");
@@ -27,7 +30,7 @@ async fn project_decides_which_providers_run_its_commands() {
 
     let rejected = member.post("/v1/jobs", command()).await.is(422).json();
     let allow = format!("forge project allow {PROJECT} {provider}");
-    assert!(rejected["fix"][0].as_str().is_some_and(|fix| fix.contains(&allow)), "{rejected}");
+    assert!(rejected["suggestions"][0]["command"].as_str().is_some_and(|fix| fix.contains(&allow)), "{rejected}");
     let plan = member.post("/v1/plans", command()).await.is(200).json();
     assert_eq!(plan["rejected_agents"], json!([{"agent": null, "code": "project-consent"}]));
 

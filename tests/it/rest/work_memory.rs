@@ -59,7 +59,7 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
         (&json!("#/spec/years_simulated"), &json!("hub-memory-exceeded")),
         "{problem}"
     );
-    assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("--work-memory")), "{problem}");
+    assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("work memory")), "{problem}");
 }
 
 /// Runs only with `FORGE_FULL=1`, because no smaller grid needs more memory than the smallest node has.
@@ -78,7 +78,8 @@ async fn result_check_that_can_never_fit_fails_its_job() {
     let job = Job::submit(&client, job).await.finished(&client).await;
     assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
     let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
-    assert!(detail.contains("/spec/members: checking a result needs") && detail.contains("256 MiB; use a"), "{detail}");
+    assert!(detail.contains("/spec/members: ") && detail.ends_with("> 256 MiB"), "{detail}");
+    assert_eq!(job["error"]["suggestions"][0]["command"], "--work-memory SIZE");
     assert!(!detail.contains("agent"), "the hub's limit is blamed on an agent: {detail}");
 }
 

@@ -37,10 +37,8 @@ impl InputSpace {
         if bytes <= bytes_max {
             return Ok(());
         }
-        let detail = format!(
-            "the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space; \
-             use smaller inputs, or request that much with `--disk`"
-        );
+        let detail =
+            format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space");
         Err(Stop::failed("inputs-too-large", detail))
     }
 

@@ -12,7 +12,7 @@ pub async fn of(session: &Session, job: &Job) -> Diagnosis {
     if job.tasks.is_some() && session.global.at.is_none() {
         return tasks::diagnose(session, job).await.unwrap_or_default();
     }
-    Diagnosis { help: explain::remedies(session, job).await, ..Diagnosis::default() }
+    Diagnosis { help: explain::remedies(job), ..Diagnosis::default() }
 }
 
 /// Prints a job, with its diagnosis if the output is for a person.

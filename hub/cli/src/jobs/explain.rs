@@ -5,8 +5,8 @@ use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{Column, column, field, join, wide};
 use forge_api::explain::{Explanation, Reason};
-use forge_api::job::{Job, JobState};
-use forge_api::readable::counted;
+use forge_api::job::Job;
+use forge_api::remedy::Suggestion;
 use forge_event::AgentId;
 
 const COLUMNS: &[Column<Explanation>] = &[
@@ -28,20 +28,12 @@ const COLUMNS: &[Column<Explanation>] = &[
 ];
 
 pub fn suggestions(explanation: &Explanation) -> String {
-    join(&explanation.suggestions, "\n", |suggestion| match (&suggestion.command, suggestion.additional_agents) {
-        (Some(command), _) => format!("{}: {command}", suggestion.change),
-        (None, Some(count)) => format!("{} ({} would match)", suggestion.change, counted(count, "more agent")),
-        (None, None) => suggestion.change.clone(),
-    })
+    join(&explanation.suggestions, "\n", Suggestion::for_cli)
 }
 
-/// Returns what the hub suggests if the job has failed. They only add to its error, so a failed request yields none.
-pub async fn remedies(session: &Session, job: &Job) -> Vec<String> {
-    if job.state != JobState::Failed {
-        return Vec::new();
-    }
-    let explanation = session.client.json::<Explanation>(Request::get(format!("/v1/jobs/{}/explain", job.id))).await;
-    explanation.map(|explanation| suggestions(&explanation).lines().map(String::from).collect()).unwrap_or_default()
+/// Returns what the hub suggests if the job has failed.
+pub fn remedies(job: &Job) -> Vec<String> {
+    job.error.iter().flat_map(|error| &error.suggestions).map(Suggestion::for_cli).collect()
 }
 
 pub async fn run(session: &Session, id: &str) -> CommandResult {

@@ -9,8 +9,8 @@ use crate::terminal::fail::Failure;
 use crate::terminal::output::{Format, to_json};
 use anyhow::Context as _;
 use clap::Args;
+use forge_api::Problem;
 use forge_api::submit::{JobRequest, VerifyRequest};
-use forge_api::{Code, Problem};
 use serde_json::{Value, json};
 use std::io::Read;
 use std::path::PathBuf;
@@ -116,11 +116,6 @@ impl Submit {
 
     /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
     fn fixes(&self, problem: &Problem) -> Vec<String> {
-        if problem.code == Code::Unschedulable {
-            // The hub's second suggestion names a JSON field.
-            let wait = "pass `--allow-wait` to wait for a matching agent".into();
-            return problem.fix.first().cloned().into_iter().chain([wait]).collect();
-        }
         let kind = self.kind.as_deref().and_then(spec_arguments::describe);
         let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));
         let Some(kind) = kind.filter(|_| is_about_spec) else { return Vec::new() };
@@ -134,7 +129,7 @@ impl Submit {
             }
             // The hub writes a missing field as JSON.
             None if problem.errors.iter().any(|error| error.code == "missing-field") => Vec::new(),
-            None => problem.fix.clone(),
+            None => problem.fixes_for_cli(),
         };
         [fixes, vec![format!("for all fields, run `forge submit {} --help`", kind.name)]].concat()
     }

@@ -2,6 +2,7 @@
 
 use super::output::{self, Format};
 use forge_api::job::JobState;
+use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
 use owo_colors::Style;
 use serde_json::{Value, json};
@@ -75,6 +76,11 @@ impl Failure {
     pub fn with_fix(mut self, fix: impl Into<String>) -> Failure {
         self.fixes.push(fix.into());
         self
+    }
+
+    /// Adds the hub's suggestions as fixes.
+    pub fn with_remedies(self, steps: &[Suggestion]) -> Failure {
+        steps.iter().map(Suggestion::for_cli).fold(self, Failure::with_fix)
     }
 
     /// Puts `context` before the message.
@@ -170,7 +176,7 @@ impl From<Problem> for Failure {
     fn from(problem: Problem) -> Failure {
         let failure = Failure::new(exit_of(&problem), problem.code.name(), &problem.detail);
         let is_outcome_unknown = problem.code.outcome() == "unknown";
-        Failure { fixes: problem.fix.clone(), is_outcome_unknown, problem: Some(Box::new(problem)), ..failure }
+        Failure { fixes: problem.fixes_for_cli(), is_outcome_unknown, problem: Some(Box::new(problem)), ..failure }
     }
 }
 

@@ -30,10 +30,7 @@ pub fn section(explanation: &Explanation) -> Markup {
                 h3 { "Suggestions" }
                 dl class="properties left" {
                     @for suggestion in &explanation.suggestions {
-                        dt {
-                            (sentence(&suggestion.change))
-                            @if let Some(command) = &suggestion.command { br; code { (command) } }
-                        }
+                        dt { (sentence(&suggestion.change)) }
                         dd {
                             @if let Some(count) = suggestion.additional_agents
                                 { "+" (counted(count, "eligible agent")) }

@@ -85,7 +85,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         } @else if !is_final && job.waiting_for.is_empty() {
             (progress(&session, &job))
         }
-        @if let Some(error) = error { (failure::section(&session, &job, &request, error, explanation.as_ref())) }
+        @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref())) }
         @if !is_final || job.progress.planned == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)

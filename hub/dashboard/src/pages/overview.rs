@@ -242,8 +242,7 @@ fn project_issues(project: &Project, waiting: &[Job]) -> Vec<Issue> {
         issues.push(issue("warn", "Unschedulable job", detail, format!("/jobs/{}", job.id)));
     }
     if project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
-        let detail =
-            format!("New jobs may wait or fail. Add credits with `forge project credits {} 1000`.", project.id);
+        let detail = format!("New jobs may wait or fail. Ask an operator to add credits to {}.", project.id);
         issues.push(issue("warn", "Low balance", detail, "/ledger"));
     }
     issues

@@ -1,9 +1,8 @@
 //! Attempt streams. Each carries one assignment to the agent and its result back.
 
 use super::Session;
-use crate::budget::MEMORY_EXCEEDED;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
-use forge_event::{Digest, LeaseId};
+use forge_event::{Digest, Failure, LeaseId};
 use forge_network::{Connection, StreamSender};
 use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
 use futures::future::FutureExt;
@@ -102,7 +101,7 @@ impl<C: Connection> Session<'_, C> {
                 self.machine.handle_result(Delivery { lease, digest, bytes, checks });
             }
             // The client needs this message if the failure recurs and ends the job.
-            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == MEMORY_EXCEEDED => {
+            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == Failure::HUB_MEMORY => {
                 self.machine.handle_failed(lease, fault.code.into(), fault.detail);
             }
             StreamResult::Checked { lease, outcome: Err(fault) } => self.fail(lease, fault.code),

@@ -13,7 +13,7 @@ mod tests;
 
 pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
 
-use forge_event::{Digest, Head, JobId};
+use forge_event::{Abandonment, Digest, Head, JobId};
 use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskRow, World};
 use redb::backends::InMemoryBackend;
 use redb::{Database, DatabaseError, StorageError};
@@ -82,7 +82,8 @@ fn row_bytes(change: &RetiredChange) -> usize {
     let RetiredChange::AddRows(rows) = change else { return 0 };
     let heap_bytes = |row: &TaskRow| match &row.outcome {
         RowOutcome::Result(result) => result.len(),
-        RowOutcome::Abandoned { code, detail } => code.len() + detail.len(),
+        RowOutcome::Abandoned(Abandonment::Reported(reported)) => reported.code.len() + reported.text.len(),
+        RowOutcome::Abandoned(_) => 0,
     };
     rows.iter().map(|row| size_of::<TaskRow>() + heap_bytes(row)).sum()
 }

@@ -192,7 +192,10 @@ fn allow(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Re
     let reserved = if request.lease_has_ended() { Err(LimitError::LeaseEnded) } else { reservation.grow_to(bytes) };
     reserved.map_err(|error| {
         let code = match error {
-            LimitError::Quota { .. } => Code::QuotaExceeded,
+            LimitError::Quota { .. } => {
+                let remedies = forge_api::remedy::of_code(forge_event::ShardReportedFailed::OVER_QUOTA);
+                return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies).into();
+            }
             LimitError::Attempt { .. } => Code::PayloadTooLarge,
             LimitError::Contended => Code::RateLimited,
             LimitError::LeaseEnded => Code::BadSignature,

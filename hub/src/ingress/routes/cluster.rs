@@ -187,7 +187,7 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
     if others.is_empty() {
         let in_reserve = request.rest.peers.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
         let detail = format!("{node} is the only voter, and no other node is running and caught up");
-        let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
+        let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first");
         return if in_reserve { Ok(()) } else { Err(rejected.into()) };
     }
     let peers = &request.rest.peers;

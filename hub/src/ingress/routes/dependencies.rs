@@ -15,7 +15,7 @@ use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault, JobFile};
 use forge_projections::jobs::JobState;
-use forge_projections::{Committed, FieldFault, Rejection, World, rules};
+use forge_projections::{Committed, FieldFault, Rejection, Remedy, World, rules};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -162,7 +162,7 @@ impl Resolver<'_> {
                 let fix = match count {
                     0 => format!("{id} has no output files at all; name another job"),
                     1..=LISTED_FILES_MAX => suggestion(path, &listed.iter().map(String::as_str).collect::<Vec<_>>()),
-                    _ => format!("use a path such as `{}`, as `forge job result {id} --save` would", listed[0]),
+                    _ => format!("use a path such as `{}`, as when the outputs of {id} are saved", listed[0]),
                 };
                 let detail = format!("{id} has no output file `{}`", excerpt(path));
                 return Err(invalid(&pointers[0], Code::BlobMissing.name(), detail, Some(fix)));
@@ -175,7 +175,7 @@ impl Resolver<'_> {
 
     fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<SucceededJob, Problem> {
         let state = |world: &World| world.jobs.get(id).filter(|job| job.project() == self.project).map(|job| job.state);
-        let reject = |code, detail, fix| Err(invalid(pointer, code, detail, Some(fix)));
+        let reject = |code, detail, remedy: Remedy| Err(invalid(pointer, code, detail, None).with_remedies([remedy]));
         match self.hub.read_jobs(&[id], state).map_err(retired_problem)? {
             Some(JobState::Succeeded) => {
                 if let Some(job) = SucceededJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
@@ -183,16 +183,16 @@ impl Resolver<'_> {
                 }
             }
             Some(state) if state.is_final() => {
-                let fix = format!("run `forge job retry {id}`, and use the new job");
-                return reject("dependency-failed", format!("{id} {}", state.outcome()), fix);
+                let remedy = Remedy::ReplaceDependency(id, None);
+                return reject("dependency-failed", format!("{id} {}", state.outcome()), remedy);
             }
             Some(_) => {
                 let detail = format!("{id} has not finished, and a spec's files are validated when it is submitted");
-                return reject("not-finished", detail, format!("run `forge job wait {id}` first"));
+                return reject("not-finished", detail, Remedy::WaitFor(id));
             }
             None => {}
         }
-        reject("unknown-job", format!("job {id} does not exist in this project"), "look it up with `forge jobs`".into())
+        reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob)
     }
 
     /// Returns the blob that is exactly this file. A file that shares its blob with others is copied to an upload.

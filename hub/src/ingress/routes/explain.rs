@@ -6,9 +6,9 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::Problem;
 use forge_api::event::EventData;
-use forge_api::explain::{Explanation, LastFailure};
+use forge_api::explain::{Explanation, LastFailure, Reason};
+use forge_api::{Problem, remedy};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::explain::Explainer;
@@ -54,7 +54,11 @@ async fn explained(
         // A job in another project must be indistinguishable from one that does not exist.
         let missing =
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
-        Ok((EventIndex(world.head.events), failed.map_err(missing)?, explain(world)?))
+        let (failed, mut explanation) = (failed.map_err(missing)?, explain(world)?);
+        if explanation.reason == Reason::JobFinished {
+            explanation.suggestions.extend(remedy::of_job(job, &world.jobs[job], request.hub().adapters()));
+        }
+        Ok((EventIndex(world.head.events), failed, explanation))
     })?;
     if failed {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;

@@ -12,6 +12,7 @@ use forge_api::plan::{
     Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Mismatch, Plan, PlannedCredits, PlannedShards,
     RejectedAgent, Replication, SecondsEstimate,
 };
+use forge_api::remedy::Suggestion;
 use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
@@ -54,7 +55,7 @@ pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<Fi
     with_adapter(request, submission, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
         adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|Fault { code, detail, .. }| {
-            let fix = Some("correct the spec or its input files".into());
+            let fix = Some(adapter.advice(code).into());
             vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
         })
     })
@@ -140,7 +141,9 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if matching.is_empty() {
         warnings.push("no connected agent matches the requirements".to_string());
         let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| tasks.is_some());
-        warnings.extend(obstacle.map(|obstacle| format!("{}; {}", obstacle.detail, obstacle.fix())));
+        if let Some(Obstacle { detail, remedies, .. }) = obstacle {
+            warnings.push(remedies.into_iter().fold(detail, |text, step| text + "; " + &Suggestion::from(step).change));
+        }
     }
     if est_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
@@ -164,7 +167,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if available < cost as i128 {
         let available = text::signed_credits(available);
         warnings.push(format!(
-            "the job needs {} credits to start, but the project has {available}; add more with `forge project credits`",
+            "the job needs {} credits to start, but the project has {available}; ask an operator for more",
             Credits(cost)
         ));
     }

@@ -56,7 +56,7 @@ fn status(hub: &Hub) -> Pruning {
 /// Returns the segment that an export ends with.
 fn exported_segment(hub: &Hub, last: EventIndex, head: Digest) -> Result<SealedSegment, Problem> {
     let rejected = |detail: String| {
-        Problem::new(Code::InvalidTransition, detail).with_fix("use `forge log prune`, which exports the events first")
+        Problem::new(Code::InvalidTransition, detail).with_fix("export the events first, and prune exactly those")
     };
     match hub.log().segments(EventIndex(last.0 - 1)).first().filter(|segment| segment.last() == last) {
         None => Err(rejected(format!("prune: no archive segment on this node ends at event {last}"))),

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, header};
 use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 use forge_projections::World;
+use forge_projections::explain::message;
 use forge_projections::jobs::{JobResult, JobState};
 
 /// Returns the result document of a successful job.
@@ -36,8 +37,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns the log index of the read, and the result.
 fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
-    let cause = job.error.as_ref().filter(|error| !error.detail.is_empty());
-    let cause = cause.map_or_else(String::new, |error| format!(": {}", error.detail));
+    let cause = job.error.as_ref().map(|failure| message::of_job(number, failure)).filter(|text| !text.is_empty());
+    let cause = cause.map_or_else(String::new, |text| format!(": {text}"));
     let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
     match job.state {
         JobState::Succeeded => {}

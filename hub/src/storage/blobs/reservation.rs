@@ -25,7 +25,7 @@ pub enum Writer {
 pub enum LimitError {
     #[error(
         "a blob of at least {bytes} bytes would exceed the blob quota of project {project}: {} bytes and {} blobs \
-         remain; free some with `forge blob delete` or `forge job delete`, or ask an administrator to raise the quota",
+         remain",
         room.bytes, room.blobs
     )]
     Quota { project: ProjectId, bytes: u64, room: UploadLimit },

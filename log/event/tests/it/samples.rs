@@ -156,8 +156,10 @@ pub fn events() -> Vec<Event> {
         EffectFailed {
             effect: EffectId::Reduce { job, version: 1 },
             try_number: 2,
-            code: "not-positive-definite".into(),
-            detail: "pivot 3 is -1".into(),
+            failure: EffectFailure::Reported(Diagnostic {
+                code: "not-positive-definite".into(),
+                text: "pivot 3 is -1".into(),
+            }),
         }
         .into(),
         received().into(),
@@ -177,7 +179,7 @@ pub fn events() -> Vec<Event> {
         CreditsRevoked { project: ProjectId(3), amount: Credits(900_000_000), reference: "typo".into() }.into(),
         JobAdmitted { job, reserved: Credits(12_500_000) }.into(),
         JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
-        JobFailed { job, code: "attempts-exhausted".into(), detail: "shard j1842.3".into() }.into(),
+        JobFailed { job, failure: Failure::Tasks { failed: 2, unfinished: 1, total: 9 }.into() }.into(),
         JobCancelled { job, reason: None }.into(),
         JobRetired { job }.into(),
         RetentionChanged { retire_after: Some(DurationMs(60_000)), period: Some(None) }.into(),
@@ -192,7 +194,13 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         ShardRequeued { job, shards: runs(), reason: RequeueReason::Voided, attempt: 2 }.into(),
-        ShardAbandoned { job, agent, shards: runs(), code: "lost".into(), detail: "no result".into() }.into(),
+        ShardAbandoned {
+            job,
+            agent,
+            shards: runs(),
+            cause: Abandonment::Lost { attempt: 5, reason: RequeueReason::Expired },
+        }
+        .into(),
         AgentExcluded { job, agent, until: Timestamp(1_795_428_963_221) }.into(),
         AgentReadmitted { job, agent }.into(),
         LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),

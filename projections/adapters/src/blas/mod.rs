@@ -116,8 +116,7 @@ fn finished_product(
         _ => {}
     }
     Some(Checked::new(grid, tiles, shape, blobs)?).filter(Checked::is_right).ok_or_else(|| {
-        let detail = "the output failed its final check, so an agent returned a wrong tile; submit the job again with \
-                      `critical` verification, which finds the agent";
+        let detail = "the output failed its final check, so an agent returned a wrong tile";
         Fault::new("wrong-output", detail)
     })
 }
@@ -239,6 +238,7 @@ impl Adapter for Blas {
             PIVOT_OUT_OF_RANGE => {
                 "set `strict=true` to locate NaN and infinite values in A; if there are none, rescale A"
             }
+            "wrong-output" => "submit the job again with `critical` verification, which finds the agent",
             _ => adapter::DEFAULT_ADVICE,
         }
     }

@@ -216,10 +216,7 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
         files.extend(listing.members);
         pieces.extend(listing.pieces);
         if pieces.len() > PIECES_MAX {
-            let detail = format!(
-                "the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB; use a coarser grid or fewer samples",
-                PIECE_BYTES_MAX >> 20
-            );
+            let detail = format!("the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB", PIECE_BYTES_MAX >> 20);
             return Err(Fault::new("too-large", detail));
         }
     }

@@ -88,6 +88,16 @@ const SANDBOX_FAULTS: [(&str, &str); 4] = [
     ),
     ("time-limit", "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
 ];
+/// Faults in the values of a field, with the advice for each.
+const DATA_FAULTS: [(&str, &str); 7] = [
+    ("all-masked", "remove the samples that are entirely missing"),
+    ("infinite-value", "mark missing data with NaN, or set `mask=fill`"),
+    ("mask-differs", "set `strict=false`"),
+    ("not-converged", "request fewer modes"),
+    ("rank-deficient", "check that `var` varies in time, or request fewer modes"),
+    ("too-large", "split large files by time, or use a coarser grid or fewer samples"),
+    ("value-too-large", "if it is a fill value, declare it as `_FillValue`"),
+];
 
 /// Adapter for the `climate_pca` kind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -169,7 +179,8 @@ impl Adapter for ClimatePca {
     }
 
     fn advice(&self, code: &str) -> &'static str {
-        SANDBOX_FAULTS.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
+        let mut all = SANDBOX_FAULTS.iter().chain(&DATA_FAULTS);
+        all.find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 
     fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {

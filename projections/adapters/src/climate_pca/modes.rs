@@ -23,7 +23,7 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
     let (size, solution) = (catalog.size, Solution::open(blobs, solution, catalog.size)?);
     let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let Some((largest, _)) = pairs.first() else {
-        return Err(Fault::new("rank-deficient", "all anomalies are zero; check that `var` varies in time"));
+        return Err(Fault::new("rank-deficient", "all anomalies are zero"));
     };
     let mut warnings = Vec::new();
     if let Some(modes) = spec.modes.filter(|modes| *modes > solution.modes) {
@@ -35,7 +35,7 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, pairs[at].1 / pairs[at].0))
     };
     if let Some(detail) = unconverged(RESIDUAL_MAX) {
-        return Err(Fault::new("not-converged", format!("{detail}; request fewer modes")));
+        return Err(Fault::new("not-converged", detail));
     }
     warnings.extend(unconverged(RESIDUAL_WARNING));
     // The largest eigenvalue of uniform rounding errors alone is at the edge of the Marchenko-Pastur distribution.

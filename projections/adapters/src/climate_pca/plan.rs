@@ -171,11 +171,11 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
     }
     if !means.iter().any(|mean| mean.is_finite()) {
         let cause = warning.unwrap_or_else(|| "all values are missing".into());
-        let detail = format!("no grid point is left: {cause}; remove the samples that are entirely missing");
+        let detail = format!("no grid point is left: {cause}");
         return Err(Fault::new("all-masked", detail));
     }
     match warning {
-        Some(warning) if spec.strict => Err(Fault::new("mask-differs", format!("{warning}; set `strict=false`"))),
+        Some(warning) if spec.strict => Err(Fault::new("mask-differs", warning)),
         warning => Ok(warning),
     }
 }

@@ -117,7 +117,7 @@ pub fn describe() -> Kind {
     fields.extend(TaskOptions::fields());
     Kind {
         name: "command",
-        summary: "Runs your own program in a sandbox, once for each combination of parameters. `forge run` builds this spec and uploads the files.",
+        summary: "Runs your own program in a sandbox, once for each combination of parameters. The CLI and the Python client build this spec and upload the files.",
         fields,
         variants: vec![],
         example: json!({"argv": ["echo", "{rate}"], "each": [{"name": "rate", "values": ["0.01", "0.05"]}]}),

@@ -119,7 +119,10 @@ impl Adapter for Command {
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        matches!(code, "program-not-found" | "arguments-too-long" | "globs-too-long" | "unsafe-path")
+        matches!(
+            code,
+            "program-not-found" | "interpreter-not-found" | "arguments-too-long" | "globs-too-long" | "unsafe-path"
+        )
     }
 
     fn accepts_files(&self) -> bool {

@@ -115,7 +115,7 @@ impl Program {
         let mut bytes_left = ARGUMENTS_BYTES_MAX;
         let mut render = |template: &Template| {
             let text = template.render(&values, bytes_left).ok_or_else(|| {
-                let detail = format!("the arguments exceed {ARGUMENTS_BYTES_MAX} bytes; pass long values as files");
+                let detail = format!("the arguments exceed {ARGUMENTS_BYTES_MAX} bytes");
                 Fault::new("arguments-too-long", detail)
             })?;
             bytes_left -= text.len();

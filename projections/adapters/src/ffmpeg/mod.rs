@@ -69,7 +69,10 @@ const PERMANENT: [(&str, &str); 21] = [
         "output-mismatch",
         "the container did not preserve the encoded frames and their timestamps; try another container",
     ),
-    ("output-too-large", "the output exceeds 64 GiB; lower the resolution or quality, or split the input"),
+    (
+        "output-too-large",
+        "the output exceeds 64 GiB; lower the resolution or quality, compress the audio, or split the input",
+    ),
     (
         "scratch-limit",
         "the intermediate files exceed the disk space that was reserved for them; lower the quality, or split the input",
@@ -80,7 +83,7 @@ const PERMANENT: [(&str, &str); 21] = [
     ("unsupported-codec", "choose another codec for that track in `audio`, or use `container=mkv`"),
     (
         "unsupported-input",
-        "the input's streams, formats or timestamps exceed the supported limits; remux it with ffmpeg, keeping only the streams you need",
+        "the input's streams, formats or timestamps exceed the supported limits; try `subtitle=drop`, or remux it with ffmpeg, keeping only the streams you need",
     ),
 ];
 
@@ -157,6 +160,9 @@ impl Adapter for Ffmpeg {
     }
 
     fn advice(&self, code: &str) -> &'static str {
+        if code == "segment-mismatch" {
+            return "try another codec, or `video.cell_frames=100000`";
+        }
         PERMANENT.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 

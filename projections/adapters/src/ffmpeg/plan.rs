@@ -129,8 +129,7 @@ fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedS
         return Ok(());
     }
     let detail = format!(
-        "the output would be about {} GiB, which exceeds the limit of {} GiB; lower the quality, the bitrate or the \
-        resolution, use a compressed audio codec, or split the input",
+        "the output would be about {} GiB, which exceeds the limit of {} GiB",
         bytes.div_ceil(1 << 30),
         OUTPUT_BYTES_MAX >> 30
     );
@@ -142,12 +141,11 @@ fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<Segmen
     let encoded: Vec<&EncodedSegment> = segments.iter().filter(|segment| segment.file.is_some()).collect();
     let Some(first) = encoded.first() else { return Err(Fault::new("no-frames", "input has no decodable frames")) };
     if encoded.iter().any(|segment| segment.headers_hash != first.headers_hash) {
-        let detail = "the encoder wrote different global headers for different segments; try another codec, or \
-            `video.cell_frames=100000`";
+        let detail = "the encoder wrote different global headers for different segments";
         return Err(Fault::new("segment-mismatch", detail));
     }
     if let Some(warning) = damage(segments).first().filter(|_| spec.strict) {
-        return Err(Fault::new("input-damaged", format!("{warning}; upload an intact copy, or use `strict=false`")));
+        return Err(Fault::new("input-damaged", warning));
     }
     Ok(encoded.iter().filter_map(|segment| segment.file).collect())
 }

@@ -212,7 +212,7 @@ impl<'a> Node<'a> {
             return Some(text.into());
         }
         let detail = format!("invalid digest `{}`; expected `blake3:` and 64 lowercase hex digits", excerpt(text));
-        self.reject("bad-digest", detail, "use the digest that `forge blob put FILE` prints", faults)
+        self.reject("bad-digest", detail, "upload the file, and use its digest", faults)
     }
 
     fn list(&self, items: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {

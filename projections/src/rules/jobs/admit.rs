@@ -7,6 +7,7 @@ use crate::adapter::Adapters;
 use crate::demand::Demand;
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
+use crate::remedy::Remedy;
 use crate::rules::results::admit::check_inline;
 use crate::rules::tasks;
 use crate::verification::{ordered_checks_percent, providers_needed};
@@ -142,10 +143,10 @@ pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
         ),
         code: "blob-missing".into(),
         detail: format!("blob {digest} does not exist in this project"),
-        fix: Some("upload it first with `forge blob put FILE` or PUT /v1/blobs/{digest}".into()),
+        fix: None,
     };
     let faults: Vec<FieldFault> = missing.map(fault).collect();
-    ensure(faults.is_empty(), || Rejection::Invalid(faults))
+    ensure(faults.is_empty(), || Rejection::BadReference(faults, Remedy::UploadBlob))
 }
 
 /// Returns the JSON pointer of the first string that equals `wanted`.
@@ -298,9 +299,14 @@ fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Jo
 }
 
 pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
-    ensure(e.code.len() <= NAME_BYTES_MAX && e.detail.len() <= 4096, || {
-        Rejection::internal("the failure message is too long")
-    })?;
+    let is_bounded = match &e.failure {
+        EffectFailure::Reported(Diagnostic { code, text }) => {
+            code.len() <= NAME_BYTES_MAX && text.len() <= limits::ATTEMPT_LOG_BYTES_MAX
+        }
+        EffectFailure::Memory { pointer, .. } => pointer.len() <= NAME_BYTES_MAX,
+        _ => true,
+    };
+    ensure(is_bounded, || Rejection::internal("the diagnostic is too long"))?;
     match e.effect {
         EffectId::Check { job } => world.jobs.open(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
         _ => running_effect(world, e.effect, e.try_number).map(drop),

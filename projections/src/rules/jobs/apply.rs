@@ -2,7 +2,7 @@
 
 use super::funding;
 use crate::adapter::{Adapters, Plan};
-use crate::jobs::{EFFECT_TRIES_MAX, Failure, JobState, Progress, Stage};
+use crate::jobs::{EFFECT_TRIES_MAX, JobState, Progress, Stage};
 use crate::rules::tasks;
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
@@ -29,9 +29,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
 pub fn fail_crashing_effects(world: &mut World) {
     for (_, job) in world.jobs.with_effects_from(Default::default()) {
         if let Some(running) = world.jobs[job].running.filter(|running| running.try_number >= EFFECT_TRIES_MAX) {
-            let detail =
-                alloc::format!("{} was started twice and never finished; its input may crash the hub", running.effect);
-            let failure = Failure::new(Failure::CRASHED, detail);
+            let failure = Failure::Effect(running.effect, EffectFailure::Crashed);
             world.batch.pending_failures.push(PendingFailure { job, failure, cause: running.started });
         }
     }
@@ -40,7 +38,7 @@ pub fn fail_crashing_effects(world: &mut World) {
 pub fn effect_failed(world: &mut World, e: &EffectFailed) {
     let job = e.effect.job();
     world.jobs.end_effect(job);
-    let failure = Failure::new(&e.code, &e.detail);
+    let failure = Failure::Effect(e.effect, e.failure.clone());
     world.batch.pending_failures.push(PendingFailure { job, failure, cause: world.batch.index });
 }
 
@@ -131,23 +129,23 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     // The cause follows from the log alone, so a follower reports the same one as the leader.
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
     let requeued = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
-    let cause = pending.map(|pending| pending.cause).or_else(|| match e.code.as_str() {
-        Failure::DEADLINE => None,
-        Failure::TASKS => world.jobs.tasks_failed_at(e.job).or(requeued),
-        Failure::DEPENDENCY => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
-        Failure::QUOTA | Failure::NO_PRICE | Failure::ACCUMULATOR_TOO_LARGE => {
+    let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
+        Failure::Deadline(_) => None,
+        Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(requeued),
+        Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
+        Failure::Credits { .. } | Failure::NoPrice(_) | Failure::AccumulatorQuota { .. } => {
             world.jobs[e.job].stages.last().map(|stage| stage.planned)
         }
         _ => requeued,
     });
     world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
-    finish(world, e.job, JobState::Failed, Some(Failure::new(&e.code, &e.detail)));
+    finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));
 }
 
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
     world.batch.because(request.map(|(index, _)| *index));
-    finish(world, e.job, JobState::Cancelled, Some(Failure::new("cancelled", e.reason.clone().unwrap_or_default())));
+    finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 
 /// Frees everything that a job holds except its leases and its escrow, which later decisions release.

@@ -1,7 +1,6 @@
 //! Decisions that admit jobs and finish them.
 
 use super::funding::reservation;
-use crate::jobs::Failure;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
 use forge_event::*;
@@ -39,15 +38,14 @@ pub fn failures(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms().unwrap_or(0);
-        let detail = alloc::format!("the job did not finish within {limit_ms} ms of its submission");
-        fail(d, job, Failure::new(Failure::DEADLINE, detail));
+        fail(d, job, Failure::Deadline(DurationMs(limit_ms)));
     }
 }
 
 /// Fails a job unless it has already finished.
-pub fn fail(d: &mut Decider<'_>, job: JobId, Failure { code, detail }: Failure) {
+pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
     if d.world.jobs.open(job).is_some() {
-        d.emit(JobFailed { job, code, detail });
+        d.emit(JobFailed { job, failure: failure.into() });
         release_escrow(d, job);
     }
 }
@@ -58,8 +56,8 @@ pub fn admissions(d: &mut Decider<'_>) {
         let Some(job) = d.world.jobs.open(id) else { continue };
         match reservation(d.world, id) {
             Ok(amount) => fund(d, id, amount),
-            Err(failure) if failure.code == Failure::ACCUMULATOR_BUDGET_IN_USE => {}
-            Err(failure) if job.submitted.allow_wait && failure.code != Failure::NO_PRICE => {}
+            Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}
+            Err(failure) if job.submitted.allow_wait && !matches!(failure, Failure::NoPrice(_)) => {}
             Err(failure) => fail(d, id, failure),
         }
     }

@@ -4,11 +4,11 @@ use super::decide::fail;
 use crate::adapter::Adapter;
 use crate::jobs::JobState;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
+use crate::remedy::Remedy;
 use crate::rules::decide::Decider;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
-use alloc::string::String;
 use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX, NAME_BYTES_MAX};
 use forge_event::*;
 
@@ -24,10 +24,6 @@ pub fn is_dependency_folder(path: &str) -> bool {
     path == "." || (path.len() <= NAME_BYTES_MAX && path.split('/').all(is_name))
 }
 
-fn invalid(pointer: String, code: &str, detail: String, fix: String) -> Rejection {
-    Rejection::Invalid(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: Some(fix) }])
-}
-
 /// Checks that a job of `project` can depend on `dependency`, which is at `position` in its `after`.
 ///
 /// # Errors
@@ -36,16 +32,15 @@ fn invalid(pointer: String, code: &str, detail: String, fix: String) -> Rejectio
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
     let (id, pointer) = (dependency.job, format!("/after/{position}/job"));
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
+    let reject = |code: &str, detail, remedy| {
+        Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))
+    };
     match job.map(|job| job.state) {
         None if dependency.has_succeeded && world.jobs.may_be_retired(id) => Ok(()),
-        None => {
-            let detail = format!("job {id} does not exist in this project");
-            Err(invalid(pointer, "unknown-job", detail, "look up its ID with `forge job list`".into()))
-        }
+        None => reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob),
         Some(state @ (JobState::Failed | JobState::Cancelled)) => {
-            let folder = dependency.folder.as_ref().map_or(String::new(), |folder| format!("={folder}"));
-            let fix = format!("run `forge job retry {id}`, and depend on the new job with `--after JOB{folder}`");
-            Err(invalid(pointer, "dependency-failed", format!("dependency {id} {}", state.outcome()), fix))
+            let remedy = Remedy::ReplaceDependency(id, dependency.folder.clone());
+            reject("dependency-failed", format!("dependency {id} {}", state.outcome()), remedy)
         }
         Some(_) => Ok(()),
     }
@@ -72,7 +67,13 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
         ensure(dependency.folder.is_none() || adapter.accepts_files(), || {
             let detail = format!("a `{}` job has no folder for the outputs of {id}", e.kind);
             let fix = format!("omit the folder; once {id} has succeeded, a file field accepts `{id}:FILE`");
-            invalid(format!("/after/{position}/folder"), "not-supported", detail, fix)
+            let pointer = format!("/after/{position}/folder");
+            Rejection::Invalid(alloc::vec![FieldFault {
+                pointer,
+                code: "not-supported".into(),
+                detail,
+                fix: Some(fix)
+            }])
         })?;
         check_dependency(world, e.project, position, dependency)?;
     }
@@ -92,6 +93,6 @@ pub fn fail_unmet(d: &mut Decider<'_>) {
     while let Some((job, unmet)) = d.world.jobs.dependencies().first_unmet()
         && !d.is_full()
     {
-        fail(d, job, unmet.failure());
+        fail(d, job, Failure::Dependency { job: unmet.dependency, was_cancelled: unmet.state == JobState::Cancelled });
     }
 }

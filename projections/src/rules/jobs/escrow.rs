@@ -3,10 +3,9 @@
 //! Invariant: the escrow covers the price of the time limit for every running task. So every result can be paid for, and
 //! no limit on credits is ever exceeded.
 
-use crate::jobs::{Failure, Job};
+use crate::jobs::Job;
 use crate::ledger::Account;
 use crate::world::World;
-use alloc::format;
 use forge_event::*;
 
 /// The escrow of one open, planned job with tasks. All amounts are in micro-credits.
@@ -16,15 +15,6 @@ pub(crate) struct Escrow<'w> {
     /// The most that one attempt can cost.
     pub per_task: u128,
     balance: u128,
-}
-
-/// A limit on what a job can reserve.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Limit {
-    Job(Credits),
-    Available,
-    Daily,
-    Quota(Credits),
 }
 
 impl<'w> Escrow<'w> {
@@ -51,15 +41,17 @@ impl<'w> Escrow<'w> {
     }
 
     /// Returns what can still be added, and the limit that decides that.
-    fn headroom(&self) -> (u128, Limit) {
+    fn headroom(&self) -> (u128, CreditLimit) {
         let (world, id) = (self.world, self.job.project());
         let (project, held) = (&world.tenants[id], self.job.hold.map_or(0, |hold| hold.amount.0));
+        let (available, reserved) = (world.ledger.available(id), world.ledger.escrow(id));
+        let (own, spent) = (self.job.submitted.limits.max_credits(), Credits(self.job.charged));
         let others = [
-            self.job.submitted.limits.max_credits().map(|max| (max.0.saturating_sub(held), Limit::Job(max))),
-            project.credits_left_today(world.at).map(|left| (left.0, Limit::Daily)),
-            project.quota.credits.map(|max| (max.0.saturating_sub(world.ledger.escrow(id).0), Limit::Quota(max))),
+            own.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
+            project.credits_left_today(world.at).map(|left| (left.0, CreditLimit::Today(left))),
+            project.quota.credits.map(|max| (max.0.saturating_sub(reserved.0), CreditLimit::Quota { max, reserved })),
         ];
-        let available = (world.ledger.available(id).0, Limit::Available);
+        let available = (available.0, CreditLimit::Balance { available, reserved });
         others.into_iter().flatten().fold(available, |lowest, other| if other.0 < lowest.0 { other } else { lowest })
     }
 
@@ -86,19 +78,8 @@ impl<'w> Escrow<'w> {
         if self.shortfall(1) <= headroom {
             return Ok(self.top_up(1));
         }
-        let (id, headroom) = (self.job.project(), Credits(headroom));
-        let reserved = self.world.ledger.escrow(id);
-        let why = match limit {
-            Limit::Job(max) if self.job.charged == 0 => format!("limits.max_credits is {max}"),
-            Limit::Job(max) => format!("limits.max_credits is {max} and {} are spent", Credits(self.job.charged)),
-            Limit::Available => format!("project {id} has only {headroom} available ({reserved} reserved)"),
-            Limit::Daily => format!("project {id} may spend only {headroom} more today (UTC)"),
-            Limit::Quota(max) => format!("the project's quota is {max} and {reserved} are reserved"),
-        };
-        let each = Credits(self.per_task);
-        let hint = if self.job.hold.is_none() { "; a shorter time limit reserves less" } else { "" };
-        let detail = format!("each running task reserves {each} credits, the price of its time limit, but {why}{hint}");
-        Err(Failure::new(Failure::QUOTA, detail))
+        let (project, cost) = (self.job.project(), Credits(self.per_task));
+        Err(Failure::Credits { project, expense: Expense::Task, cost, limit })
     }
 
     /// Returns what the job can give back while its last tasks run: nothing until it holds twice what it needs.

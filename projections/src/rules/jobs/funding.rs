@@ -2,10 +2,9 @@
 
 use super::escrow::Escrow;
 use crate::adapter::Adapters;
-use crate::jobs::{Failure, Job};
+use crate::jobs::Job;
 use crate::verification::ordered_checks_percent;
 use crate::world::World;
-use alloc::format;
 use forge_event::*;
 
 /// Returns the price of an open job's current stage, including the spot checks that its client ordered.
@@ -28,7 +27,7 @@ pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
 /// Why the stage cannot be funded now.
 pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
-    let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
+    let no_price = || Failure::NoPrice(job.submitted.kind.clone());
     if let Some(escrow) = Escrow::of(world, id) {
         if job.hold.is_none() {
             check_accumulator_quota(world, job)?;
@@ -36,32 +35,30 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
         return escrow.top_up_for_one();
     }
     let (price, cost) = stage_price(world, id).zip(stage_cost(world, id)).ok_or_else(no_price)?;
-    let reject_total = |stages: &str, cost: Credits, why| {
-        let what = if job.is_single_stage() { "the job" } else { stages };
-        Err(Failure::new(Failure::QUOTA, format!("{what} may cost up to {cost} credits, but {why}")))
+    let reject_total = |stages, cost, limit| {
+        let expense = if job.is_single_stage() { Expense::Job } else { stages };
+        Err(Failure::Credits { project: job.project(), expense, cost, limit })
     };
-    let reject = |cost, why| reject_total("the job's next stage", cost, why);
+    let reject = |limit| reject_total(Expense::NextStage, cost, limit);
 
     let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0);
     if let Some(max) = job.submitted.limits.max_credits().filter(|max| total > *max) {
-        return reject_total("the stages planned so far", total, format!("limits.max_credits is {max}"));
+        return reject_total(Expense::PlannedStages, total, CreditLimit::Job { max, spent: Credits(0) });
     }
     check_accumulator_quota(world, job)?;
     let (id, project) = (job.project(), &world.tenants[job.project()]);
-    let (available, escrow) = (world.ledger.available(id), world.ledger.escrow(id));
+    let (available, reserved) = (world.ledger.available(id), world.ledger.escrow(id));
     if cost > available {
-        return reject(cost, format!("project {id} has only {available} available ({escrow} reserved)"));
+        return reject(CreditLimit::Balance { available, reserved });
     }
     if let Some(limit) = project.quota.credits_per_day.filter(|limit| cost > *limit) {
-        return reject(cost, format!("project {id} is limited to {limit} per day; ask an operator to raise the limit"));
+        return reject(CreditLimit::Daily(limit));
     }
     if let Some(left) = project.credits_left_today(world.at).filter(|left| cost > *left) {
-        return reject(cost, format!("project {id} may spend only {left} more today (UTC)"));
+        return reject(CreditLimit::Today(left));
     }
     match project.quota.credits {
-        Some(quota) if escrow.0 + cost.0 > quota.0 => {
-            reject(cost, format!("the project's quota is {quota} and {escrow} are reserved"))
-        }
+        Some(max) if reserved.0 + cost.0 > max.0 => reject(CreditLimit::Quota { max, reserved }),
         _ => Ok(cost),
     }
 }
@@ -75,19 +72,9 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
     let quota = world.tenants[id].accumulator_bytes_max();
     let own = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
-    let reject =
-        |code, why| Err(Failure::new(code, format!("the job needs up to {own} bytes of accumulator memory, {why}")));
-    if own > quota {
-        return reject(
-            Failure::ACCUMULATOR_TOO_LARGE,
-            format!("which exceeds the quota of project {id} ({quota} bytes)"),
-        );
-    }
-    if others + if job.hold.is_none() { own } else { 0 } > quota {
-        return reject(
-            Failure::ACCUMULATOR_BUDGET_IN_USE,
-            format!("but other jobs have reserved {others} of the {quota} bytes of project {id}"),
-        );
+    if own > quota || others + if job.hold.is_none() { own } else { 0 } > quota {
+        let others = (own <= quota).then_some(others);
+        return Err(Failure::AccumulatorQuota { project: id, bytes: own, quota, others });
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! Why no agent can run a job, and the command that changes that.
+//! Why no agent can run a job, and what would change that.
 
 use crate::demand::{Demand, size};
 use crate::rejection::{Admitted, Rejection};
+use crate::remedy::Remedy;
 use crate::scheduler::{Condition, Refusal, Test};
 use crate::world::World;
 use alloc::collections::BTreeSet;
-use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use forge_event::*;
 
 /// Maximum number of providers that a message lists.
@@ -20,10 +21,7 @@ const VERSIONS_LISTED_MAX: usize = 8;
 pub struct Obstacle {
     /// A clause that says what is missing.
     pub detail: String,
-    /// What to do about it, in the imperative.
-    pub change: String,
-    /// The command that makes the change, if there is one.
-    pub command: Option<String>,
+    pub remedies: Vec<Remedy>,
     /// If what is missing is a version of some software: the other versions that those agents have, as a list in words.
     pub other_versions: Option<String>,
 }
@@ -38,39 +36,32 @@ impl Obstacle {
         let most = passed.iter().map(|(_, count)| *count).max().unwrap_or(0);
         let closest: Vec<AgentId> = passed.iter().filter(|(_, count)| *count == most).map(|(id, _)| *id).collect();
         let condition = conditions.get(most)?;
-        let command = condition.flag.as_ref().map(|flag| format!("forge agent run {flag}"));
-        Some(match (&condition.test, &demand.consent) {
-            (Test::Lacks(refusal), Some(needed)) => refused(world, *refusal, needed.project, &closest, command),
-            _ => {
+        Some(match &condition.test {
+            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?.project, &closest),
+            Test::Meets(part) => {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
                 let (detail, other_versions) =
                     (unmet(world, condition, &closest, agent, unit), other_versions(world, condition, &closest));
-                let (detail, alternative) = match &other_versions {
-                    Some(others) => (format!("{detail} (available: {others})"), "use an available version"),
-                    None => (detail, "require less"),
-                };
-                let change = format!("{alternative}, or add an agent with {}", condition.name);
-                Obstacle { detail, change, command, other_versions }
+                let available =
+                    other_versions.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
+                let remedy = Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into());
+                Obstacle { detail: detail + &available, remedies: vec![remedy], other_versions }
             }
         })
     }
-
-    /// Returns the change and its command as one clause.
-    pub fn fix(&self) -> String {
-        self.command.as_ref().map_or_else(|| self.change.clone(), |command| format!("{}: `{command}`", self.change))
-    }
 }
 
-fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[AgentId], run: Option<String>) -> Obstacle {
-    let (detail, change, command) = match refusal {
+fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[AgentId]) -> Obstacle {
+    let (detail, remedies) = match refusal {
         Refusal::Owner => {
             let mut detail = format!("no agent's owner has allowed the commands of project {project}");
+            let mut remedies = vec![Remedy::AllowCommands(project)];
             if world.scheduler.workers().allowed_providers(project).next().is_none() {
-                detail +=
-                    &format!(", and the project has allowed no provider (`forge project allow {project} PROVIDER`)");
+                detail += ", and the project has allowed no provider";
+                remedies.push(Remedy::AllowProvider(project, None));
             }
-            (detail, "start an agent that accepts them, adding --allow-unconfined if it cannot confine tasks", run)
+            (detail, remedies)
         }
         Refusal::Project => {
             let providers: BTreeSet<ProviderId> = closest.iter().map(|id| world.agents[*id].provider).collect();
@@ -80,21 +71,18 @@ fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[Agent
                 "project {project} has not allowed any provider whose agents accept its commands ({}{more})",
                 listed.join(", ")
             );
-            let command = listed.first().map(|provider| format!("forge project allow {project} {provider}"));
-            (detail, "if you trust the provider with your programs and data, allow it", command)
+            (detail, vec![Remedy::AllowProvider(project, providers.first().copied())])
         }
         Refusal::Network => (
             format!("the job needs the network, but no agent that runs the commands of project {project} allows it"),
-            "run the job without the network, or start an agent that allows it",
-            run,
+            vec![Remedy::AllowNetwork(project)],
         ),
         Refusal::Quarantine => (
             format!("every agent that may run the commands of project {project} is quarantined or removed"),
-            "have an operator release one",
-            Some("forge agents release AGENT".into()),
+            vec![Remedy::ReleaseAgent],
         ),
     };
-    Obstacle { detail, change: change.into(), command, other_versions: None }
+    Obstacle { detail, remedies, other_versions: None }
 }
 
 /// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.
@@ -147,5 +135,5 @@ pub(super) fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) 
     }
     let known = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
     Obstacle::find(world, demand, known)
-        .map_or(Ok(()), |obstacle| Err(Rejection::Unschedulable { fix: obstacle.fix(), detail: obstacle.detail }))
+        .map_or(Ok(()), |Obstacle { detail, remedies, .. }| Err(Rejection::Unschedulable { detail, remedies }))
 }

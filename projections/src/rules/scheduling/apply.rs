@@ -7,8 +7,11 @@ use crate::rules::jobs::retirement;
 use crate::rules::verification::trust;
 use crate::rules::{blobs, metering, results, tasks};
 use crate::scheduler::LeaseEnd;
-use crate::world::{EndedLease, ReportedFailure, World};
+use crate::world::{EndedLease, World};
 use forge_event::*;
+
+/// How much of an attempt's log a failure keeps.
+const QUOTED_BYTES_MAX: usize = 1024;
 
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let (now, count, job) = (world.now(), e.shards.count(), &world.jobs[e.job]);
@@ -32,12 +35,7 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 }
 
 /// Ends leases without a result, which are all for work or all for spot checks, and arranges for their retry.
-pub fn end_without_result(
-    world: &mut World,
-    end: LeaseEnd<'_>,
-    reason: RequeueReason,
-    reported: Option<ReportedFailure>,
-) {
+pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
     let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
     blobs::forget_uploads(world, end);
     let is_failure = reason != RequeueReason::HandedBack && withdrawal(world, end).is_none();
@@ -102,7 +100,11 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let is_own =
         |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
-    let log = world.batch.attempt_log.take().filter(is_own).map(|(_, log)| log).unwrap_or_default();
+    let mut text = world.batch.attempt_log.take().filter(is_own).map(|(_, log)| log).unwrap_or_default();
+    if text.len() > QUOTED_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
+        text.push('…');
+    }
     let reason = match e.code.as_str() {
         ShardReportedFailed::DISK_FULL => RequeueReason::DiskFull,
         ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].tasks.is_some() => RequeueReason::HandedBack,
@@ -110,7 +112,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
-    end_without_result(world, end, reason, Some(ReportedFailure { code: e.code.clone(), log }));
+    end_without_result(world, end, reason, Some(Diagnostic { code: e.code.clone(), text }));
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
     }

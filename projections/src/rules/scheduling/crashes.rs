@@ -5,10 +5,8 @@
 
 use super::apply::end_without_result;
 use super::retry::has_other_provider;
-use crate::jobs::Failure;
 use crate::scheduler::{LeaseEnd, Retry};
 use crate::world::{PendingFailure, World};
-use alloc::format;
 use forge_event::*;
 
 /// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
@@ -24,11 +22,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
         if is_guilty && world.jobs[job].tasks.is_some() {
             world.batch.crashing_tasks.push((agent, lease));
         } else if is_guilty {
-            let detail = format!(
-                "shard {job}.{shard} crashed the agent that ran it, and did so again when it was retried alone; if it \
-                 ran out of memory, reserve more with `requirements.mem_bytes_min`"
-            );
-            let failure = Failure::new(Failure::SHARD_CRASHED, detail);
+            let failure = Failure::ShardCrashed(shard);
             world.batch.pending_failures.push(PendingFailure { job, failure, cause: index });
         }
         if is_live {

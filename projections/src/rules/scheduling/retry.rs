@@ -2,15 +2,12 @@
 
 use crate::adapter::Adapter;
 use crate::demand::Demand;
-use crate::jobs::Failure;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::decide::fail;
 use crate::rules::tasks;
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
-use crate::world::{ReportedFailure, World};
+use crate::world::World;
 use alloc::borrow::Cow;
-use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -29,8 +26,6 @@ const OVERSIZED_RESULT: [&str; 2] = [Failure::HUB_MEMORY, ShardReportedFailed::O
 pub const AGENTS_SEEN_MAX: usize = 256;
 /// Maximum number of requeued shards that a job may have at a time.
 const RETRIES_MAX: u64 = 65_536;
-/// Maximum length of the attempt log that a job's error quotes.
-const QUOTED_BYTES_MAX: usize = 1024;
 
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
@@ -43,7 +38,7 @@ pub fn requeue_ended_leases(d: &mut Decider<'_>) {
 }
 
 /// Requeues shards after an attempt by `agent`, and fails their job if they have failed too often. Tasks fail alone.
-pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<ReportedFailure>) {
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     if d.world.jobs[e.job].tasks.is_some() {
         return tasks::attempts::requeue(d, e, agent, reported);
     }
@@ -54,7 +49,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 
     let (world, job) = (&*d.world, &d.world.jobs[id]);
     let adapter = job.adapter(d.adapters);
-    let is_permanent = |reported: &&ReportedFailure| {
+    let is_permanent = |reported: &&Diagnostic| {
         would_recur(adapter, &reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
@@ -65,39 +60,17 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         && (own_limit.is_some() || is_widely_tried(world, id, first));
     let is_plan_in_doubt = world.verification.recalls().doubted_before(id, job.stage_number_of(first)).is_some();
     let retry_count = world.scheduler.work(id).map_or(0, |work| work.retry_count());
-    let log = || reported.as_ref().map(quote_log).unwrap_or_default();
 
     if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
         d.emit(ShardSkipped { job: id, shards: e.shards });
-    } else if let Some(ReportedFailure { code, log }) = permanent {
-        let mut detail = format!("shard {id}.{first} failed {attempts} times");
-        // The job's error has the same code, so the quote does not repeat it.
-        if !log.trim().is_empty() {
-            detail += &format!(": {}", one_line(log));
-        }
-        // The hub's own message already has the fix.
-        if code != Failure::HUB_MEMORY {
-            detail += &format!(". Hint: {}", adapter.advice(code));
-        }
-        fail(d, id, Failure::new(code, detail));
+    } else if let Some(last) = permanent.cloned() {
+        fail(d, id, Failure::Permanent { shard: first, attempts, last });
     } else if reason == RequeueReason::DiskFull && fits_no_disk(world, id, first) {
-        let detail = format!(
-            "shard {id}.{first} found its agent's disk full {FULL_DISK_ATTEMPTS_MAX} times{}. Hint: free disk space on \
-             the agents, or add one that has more",
-            log()
-        );
-        fail(d, id, Failure::new(Failure::ATTEMPTS, detail));
+        fail(d, id, Failure::Attempts { shard: first, attempts: FULL_DISK_ATTEMPTS_MAX, reason, last: reported });
     } else if is_exhausted || attempt >= LAST_ATTEMPT {
-        let plural = if attempts == 1 { "" } else { "s" };
-        let detail = format!(
-            "shard {id}.{first} has no result after {attempts} attempt{plural} (last outcome: {}){}",
-            reason.name(),
-            log()
-        );
-        fail(d, id, Failure::new(Failure::ATTEMPTS, detail));
+        fail(d, id, Failure::Attempts { shard: first, attempts, reason, last: reported });
     } else if retry_count > RETRIES_MAX {
-        let detail = format!("{retry_count} shards are being retried, which exceeds the limit of {RETRIES_MAX}");
-        fail(d, id, Failure::new(Failure::EXCEPTIONS, detail));
+        fail(d, id, Failure::TooManyRetries { count: retry_count, limit: RETRIES_MAX });
     }
 }
 
@@ -176,22 +149,4 @@ pub fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
 pub fn fits_no_disk(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
     retry.is_some_and(|retry| retry.full_disk_count >= FULL_DISK_ATTEMPTS_MAX) && is_widely_tried(world, job, shard)
-}
-
-/// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.
-///
-/// The wording blames nobody, because the log is the hub's own if the hub could not check the result.
-fn quote_log(ReportedFailure { code, log }: &ReportedFailure) -> String {
-    let quoted = one_line(log);
-    if quoted.is_empty() { quoted } else { format!(". Last error ({code}): {quoted}") }
-}
-
-/// Joins the lines of an attempt's log, and shortens it to what an error may quote.
-pub fn one_line(log: &str) -> String {
-    let mut quoted = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-    if quoted.len() > QUOTED_BYTES_MAX {
-        quoted.truncate(quoted.floor_char_boundary(QUOTED_BYTES_MAX));
-        quoted.push('…');
-    }
-    quoted
 }

@@ -4,18 +4,16 @@
 //! is abandoned only once the agents that remain have failed it, so it cannot use up its attempts on a broken machine.
 
 use super::rows;
-use crate::jobs::{Failure, Progress};
+use crate::jobs::Progress;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::scheduling::retry::{
     AGENTS_SEEN_MAX, ATTEMPTS_MAX, LAST_ATTEMPT, PERMANENT_ATTEMPTS, candidates, counted_attempts, fits_no_disk,
-    is_widely_tried, one_line, would_recur,
+    is_widely_tried, would_recur,
 };
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
-use crate::world::{ReportedFailure, RetiredChange, RowOutcome, World};
-use alloc::format;
-use alloc::string::String;
+use crate::world::{RetiredChange, RowOutcome, World};
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -31,7 +29,7 @@ fn is_agents_failure(reason: RequeueReason) -> bool {
 }
 
 /// Requeues tasks after an attempt by `agent`, and abandons those that have failed too often.
-pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<ReportedFailure>) {
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     d.emit(e.clone());
     let ShardRequeued { job: id, shards, reason, attempt } = e;
     if is_agents_failure(reason) && d.world.scheduler.tasks().is_failing(id, agent) {
@@ -56,20 +54,12 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     if shards.is_empty() {
         return;
     }
-    let (code, detail): (String, String) = match reported {
-        Some(ReportedFailure { code, log }) if log.trim().is_empty() => (code, "the agent could not run it".into()),
-        Some(ReportedFailure { code, log }) => (code, one_line(&log)),
-        None => (ShardAbandoned::LOST.into(), format!("no result after attempt {attempt} ({})", reason.name())),
-    };
-    d.emit(ShardAbandoned { job: id, agent, shards, code, detail: detail.clone() });
+    let cause = reported.map_or(Abandonment::Lost { attempt, reason }, Abandonment::Reported);
+    d.emit(ShardAbandoned { job: id, agent, shards, cause: cause.clone() });
     if cannot_start(d.world, id) {
         let job = &d.world.jobs[id];
-        let left = job.shard_count - job.failed_task_count;
-        let detail = format!(
-            "no agent could run any of the first {FIRST_TASK_COUNT} tasks, so the job stopped with {left} unfinished \
-             (set `max_failures` to go on regardless). Last error: {detail}"
-        );
-        fail(d, id, Failure::new(Failure::TASKS, detail));
+        let unfinished = job.shard_count - job.failed_task_count;
+        fail(d, id, Failure::TasksNotStarted { tried: FIRST_TASK_COUNT, unfinished, last: cause });
     }
 }
 
@@ -105,8 +95,7 @@ fn exclude(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
 pub fn abandon_crashing(d: &mut Decider<'_>) {
     for (agent, LeaseId { job, shard, .. }) in core::mem::take(&mut d.world.batch.crashing_tasks) {
         if d.world.scheduler.work(job).and_then(|work| work.retry(shard)).is_some_and(|retry| retry.pending) {
-            let detail = "it crashed its agent, and did so again when it was retried alone".into();
-            d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), code: ShardAbandoned::LOST.into(), detail });
+            d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
         }
     }
 }
@@ -143,7 +132,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
     for shard in e.shards.iter() {
         let retry = world.scheduler.work(e.job).and_then(|work| work.retry(shard));
         let attempt = retry.expect("an abandoned task has been requeued").attempt;
-        let outcome = RowOutcome::Abandoned { code: e.code.clone(), detail: e.detail.clone() };
+        let outcome = RowOutcome::Abandoned(e.cause.clone());
         finished.push(rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, false, outcome));
     }
     world.batch.retired_changes.push(RetiredChange::AddRows(finished.into()));

@@ -2,14 +2,13 @@
 
 use crate::adapter::{Adapters, TaskPolicy, TaskVerdict};
 use crate::aggregation::UnsignedResult;
-use crate::jobs::{Failure, Progress};
+use crate::jobs::Progress;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
 use crate::scheduler::{Rerun, TaskHistory};
 use crate::world::{RetiredChange, RowOutcome, TaskRow, World};
-use alloc::format;
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -87,14 +86,8 @@ pub fn fail_jobs(d: &mut Decider<'_>) {
     {
         let job = &d.world.jobs[id];
         let (failed, total) = (job.failed_task_count, job.shard_count);
-        let detail = match total - failed - job.succeeded_task_count {
-            _ if total == 1 => "the task failed".into(),
-            0 => format!("{failed} of {total} tasks failed"),
-            left => {
-                format!("{failed} of {total} tasks failed, so `max_failures` stopped the job with {left} unfinished")
-            }
-        };
-        fail(d, id, Failure::new(Failure::TASKS, detail));
+        let unfinished = total - failed - job.succeeded_task_count;
+        fail(d, id, Failure::Tasks { failed, unfinished, total });
     }
 }
 

@@ -4,7 +4,7 @@ use super::spot_checks;
 use crate::adapter::Adapters;
 use crate::aggregation::StageAccumulators;
 use crate::collections::ShardSet;
-use crate::jobs::{BoundStage, Failure, JobState, Progress};
+use crate::jobs::{BoundStage, JobState, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::{decide::fail, funding};
@@ -135,14 +135,7 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
             let (shards, attempt) = (Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect()), recall.attempt);
             d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
             if attempt >= LAST_ATTEMPT {
-                fail(
-                    d,
-                    job,
-                    Failure::new(
-                        Failure::ATTEMPTS,
-                        "its shards were rerun too often because agents returned wrong results",
-                    ),
-                );
+                fail(d, job, Failure::TooManyRecalls);
             }
         }
     }

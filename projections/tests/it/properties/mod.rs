@@ -107,8 +107,7 @@ impl Driver {
                 let failed = |r: forge_projections::jobs::RunningEffect| EffectFailed {
                     effect: r.effect,
                     try_number: r.try_number,
-                    code: "broken".into(),
-                    detail: String::new(),
+                    failure: EffectFailure::Panicked,
                 };
                 job.and_then(|job| job.running).into_iter().map(|r| failed(r).into()).collect()
             }

@@ -49,7 +49,7 @@ fn shard_quota_limits_started_shards() {
     assert_eq!(hub.leases(agent).len(), 3);
     let why = Explainer(&hub.leader).shard(ShardId { job, shard: 3 }, false).unwrap();
     assert_eq!(why.reason, Reason::ProjectLimit);
-    assert_eq!(why.suggestions[0].command, Some(format!("forge project quota {project} --shards 6")));
+    assert_eq!(why.suggestions, [forge_projections::Remedy::RaiseShardQuota(project, 6)]);
 
     // Accepted results free up quota immediately.
     deliver(&mut hub, agent, job, Runs::span(0, 1));
@@ -178,7 +178,7 @@ fn blobs_and_accumulators_are_limited() {
     assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     hub.run_effect(job).unwrap();
     let error = hub.leader.jobs.get(job).unwrap().error.clone().unwrap();
-    assert_eq!(error.code, "accumulator-budget-exceeded");
+    assert_eq!(error.code(), "accumulator-budget-exceeded");
 }
 
 fn submission_of(project: ProjectId, mib: u64, stages: u64) -> JobSubmitted {
@@ -267,7 +267,7 @@ fn jobs_that_jointly_exceed_the_budget_do_not_deadlock() {
         }
     }
     for job in jobs {
-        let error = hub.leader.jobs.get(job).unwrap().error.as_ref().map(|error| error.code.clone());
+        let error = hub.leader.jobs.get(job).unwrap().error.clone();
         assert_eq!((is_finished(&hub, job), error), (true, None));
     }
     assert_eq!(hub.leader.jobs.load(project).accumulator_bytes, 0);

@@ -294,5 +294,5 @@ fn job_fails_before_the_attempt_number_overflows() {
     hub.batch(vec![hub.signed(agent, 1)]).unwrap();
     hub.recall_results(agent, job);
     let error = hub.leader.jobs.get(job).unwrap().error.clone();
-    assert_eq!(error.map(|error| error.code).as_deref(), Some("attempts-exhausted"));
+    assert_eq!(error, Some(Failure::TooManyRecalls));
 }

@@ -163,7 +163,8 @@ impl Runner {
                     self.hub.outcome(running.effect, try_number).into()
                 } else {
                     let code = command.text("code").unwrap_or("broken".into());
-                    EffectFailed { effect: running.effect, try_number, code, detail: "as scripted".into() }.into()
+                    let failure = EffectFailure::Reported(Diagnostic { code, text: "as scripted".into() });
+                    EffectFailed { effect: running.effect, try_number, failure }.into()
                 }
             }
             ["add", "node", node] => self.added_node(node.parse().unwrap()),

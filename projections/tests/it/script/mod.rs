@@ -109,7 +109,10 @@ impl Runner {
     fn record(&mut self, outcome: Result<EventIndex, Rejection>) {
         match outcome {
             Ok(_) => self.record_decisions(),
-            Err(Rejection::Unschedulable { detail, fix }) => self.transcript.push(format!("rejected: {detail}; {fix}")),
+            Err(Rejection::Unschedulable { detail, remedies }) => {
+                self.transcript.push(format!("rejected: {detail}"));
+                self.transcript.extend(remedies.into_iter().map(transcript::suggestion));
+            }
             Err(rejection) => self.transcript.push(format!("rejected: {rejection}")),
         }
     }

@@ -30,6 +30,11 @@ fn seconds(time: &str) -> f64 {
     seconds - crate::harness::START.0 as f64 / 1000.0
 }
 
+/// Formats a remedy as the CLI shows it.
+pub(super) fn suggestion(remedy: forge_projections::Remedy) -> String {
+    format!("  suggestion: {}", forge_api::remedy::Suggestion::from(remedy).for_cli())
+}
+
 impl Runner {
     pub(super) fn record_decisions(&mut self) {
         let decisions = self.hub.exported.iter().filter(|e| e.derived);
@@ -135,7 +140,7 @@ impl Runner {
                 let lines = self.hub.rows.of(self.jobs[name]).map(|row| {
                     let outcome = match &row.outcome {
                         RowOutcome::Result(result) => format!("{:?}", TASKS.task_outcome(result).verdict),
-                        RowOutcome::Abandoned { code, .. } => format!("Abandoned ({code})"),
+                        RowOutcome::Abandoned(cause) => format!("Abandoned ({})", cause.code()),
                     };
                     let [job, agent] = [row.job.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));
                     format!("{job}/{}: {outcome} on {agent}, attempt {}, at {}\n", row.task, row.attempt, row.recorded)
@@ -224,11 +229,7 @@ impl Runner {
             let runs = agent.lease.map_or(String::new(), |runs| format!(", running {runs}"));
             lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id.to_string()), agent.verdict));
         }
-        for help in &e.suggestions {
-            let adds = help.additional_agents.map_or(String::new(), |n| format!(" adds {n} agents"));
-
-            lines.push(format!("  suggestion: {}{adds}", help.change));
-        }
+        lines.extend(e.suggestions.into_iter().map(suggestion));
         lines.join("\n")
     }
 }

@@ -103,52 +103,49 @@ impl Environment {
 
     /// Explains why the program `name` could not be executed. It reveals nothing about files outside the agent's `PATH`.
     pub fn not_started(&self, name: &str, errno: Errno, workspace: &Workspace) -> Stop {
-        const GRANT: &str = "the agent's owner can grant access with `--sandbox-read`";
         if let Some(launcher) = self.launcher.first() {
-            let detail = format!("cannot run the agent's launcher `{launcher}`: {errno}; correct its `--launcher`");
+            let detail = format!("cannot run the agent's launcher `{launcher}`: {errno}");
             return Stop::failed("launcher-failed", detail);
         }
         let relative = name.trim_start_matches("./");
         let input = check_path(relative).ok().and_then(|()| tree::open_file(workspace.work(), relative).ok());
         let is_name = !name.contains('/');
+        let code = match errno {
+            Errno::NOENT if input.is_some() && !is_name => "interpreter-not-found",
+            Errno::NOENT => "program-not-found",
+            Errno::TOOBIG => "arguments-too-long",
+            _ => "program-not-started",
+        };
         let why = match (errno, input) {
             (Errno::NOENT, Some(_)) if is_name => {
-                format!("it is not on the agent's PATH; to run the input, use `./{name}`")
+                format!("it is not on the agent's PATH, and the input of that name is `./{name}`")
             }
             (Errno::NOENT, Some(file)) => {
                 let mut head = Vec::new();
                 let _ = file.take(INTERPRETER_BYTES_MAX).read_to_end(&mut head);
                 match String::from_utf8_lossy(&head).strip_prefix("#!").and_then(|rest| rest.split('\n').next()) {
-                    Some(line) if line.ends_with('\r') => {
-                        "it has Windows line endings; convert it with `dos2unix`".into()
-                    }
-                    Some(line) => format!(
-                        "its interpreter {:?} is not in the agent's sandbox; use `#!/usr/bin/env NAME`",
-                        line.trim()
-                    ),
-                    None => "the agent does not have its dynamic loader; link it statically".into(),
+                    Some(line) if line.ends_with('\r') => "it has Windows line endings".into(),
+                    Some(line) => format!("its interpreter {:?} is not in the agent's sandbox", line.trim()),
+                    None => "the agent does not have its dynamic loader".into(),
                 }
             }
             (Errno::NOENT | Errno::ACCESS, _) if is_name => match self.find(name) {
                 Some(path) => {
-                    format!("the sandbox's user cannot reach {} or what it refers to; {GRANT}", path.display())
+                    format!("the sandbox's user cannot reach {} or what it refers to", path.display())
                 }
-                None => "it is not on the agent's PATH; install it there, or send it with `--input`".into(),
+                None => "it is not on the agent's PATH".into(),
             },
             (Errno::NOENT | Errno::ACCESS, None) if name.starts_with('/') => {
-                format!(
-                    "the agent's sandbox has no such program; send it with `--input`, or if it is installed, {GRANT}"
-                )
+                "the agent's sandbox has no such program".into()
             }
-            (Errno::NOENT, None) => format!("it is not among the task's inputs; add `--input {relative}`"),
-            (Errno::ACCESS, Some(_)) => format!("it is not executable; run `chmod +x {relative}` and submit it again"),
+            (Errno::NOENT, None) => "it is not among the task's inputs".into(),
+            (Errno::ACCESS, Some(_)) => "it is not executable".into(),
             (Errno::NOEXEC, _) => {
                 format!("it was not built for {} on {}", std::env::consts::OS, std::env::consts::ARCH)
             }
-            (Errno::TOOBIG, _) => "an argument or a variable is too long; pass long values as files".into(),
+            (Errno::TOOBIG, _) => "an argument or a variable is too long".into(),
             _ => errno.to_string(),
         };
-        let code = if errno == Errno::NOENT { "program-not-found" } else { "program-not-started" };
         Stop::failed(code, format!("cannot run `{name}`: {why}"))
     }
 }

@@ -53,10 +53,7 @@ impl Gpus {
     pub fn assign(&self, count: u32) -> Result<Assigned, Stop> {
         let mut free = self.free();
         if free.len() < count as usize {
-            let detail = format!(
-                "the task needs {count} GPUs, but only {} are free; check the agent's `--gpu` and its {VARIABLE}",
-                free.len()
-            );
+            let detail = format!("the task needs {count} GPUs, but only {} are free", free.len());
             return Err(Stop::failed("gpu-unavailable", detail));
         }
         Ok(Assigned { gpus: free.drain(..count as usize).collect(), owner: self.clone() })

@@ -47,7 +47,7 @@ impl Sandboxes {
     /// `network-not-allowed`.
     pub fn check_network(&self, is_wanted: bool) -> Result<(), Stop> {
         if is_wanted && !self.allows_network {
-            return Err(Stop::failed("network-not-allowed", "this agent was started without `--allow-network`"));
+            return Err(Stop::failed("network-not-allowed", "this agent does not allow the network"));
         }
         Ok(())
     }

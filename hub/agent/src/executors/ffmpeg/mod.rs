@@ -39,10 +39,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         ));
     };
     if !payload.agent_class.is_empty() && payload.agent_class != own_class {
-        let detail = format!(
-            "the job is pinned to agent class {}, but this agent is {own_class}; require a single `cpu_class`",
-            payload.agent_class
-        );
+        let detail = format!("the job is pinned to agent class {}, but this agent is {own_class}", payload.agent_class);
         return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
     }
     match payload.operation {

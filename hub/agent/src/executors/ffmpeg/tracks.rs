@@ -117,7 +117,7 @@ pub fn wanted<'a>(
     wanted.sort_by_key(|wanted| matches!(wanted.roles[0], Role::Cover | Role::Attachment));
     let count = wanted.iter().filter(|wanted| wanted.roles[0] != Role::Attachment).count();
     if count > TRACKS_MAX {
-        let detail = format!("{count} tracks exceed the limit of {TRACKS_MAX}; try `subtitle=drop`");
+        let detail = format!("{count} tracks exceed the limit of {TRACKS_MAX}");
         return Err(Stop::failed("unsupported-input", detail));
     }
     Ok(wanted)

@@ -126,23 +126,23 @@ fn a_long_log_keeps_its_head_and_tail() {
 }
 
 #[test]
-fn a_program_that_cannot_start_is_named_with_the_fix() {
+fn a_program_that_cannot_start_is_named_with_the_cause() {
     let inputs =
         [("plain", "echo"), ("old.sh", "#!/opt/gone/python\n"), ("dos.sh", "#!/bin/sh\r\n"), ("bare.sh", "exit 4")];
     let cases = [
-        ("no-such-program", "not on the agent's PATH; install it"),
-        ("old.sh", "use `./old.sh`"),
-        ("./simulate", "add `--input simulate`"),
-        ("./plain", "chmod +x plain"),
+        ("no-such-program", "not on the agent's PATH"),
+        ("old.sh", "is `./old.sh`"),
+        ("./simulate", "not among the task's inputs"),
+        ("./plain", "not executable"),
         ("./old.sh", "interpreter \"/opt/gone/python\""),
         ("./dos.sh", "Windows line endings"),
-        ("/opt/gone/tool", "--sandbox-read"),
+        ("/opt/gone/tool", "no such program"),
     ];
     let names = Vec::from_iter(cases.iter().map(|(name, _)| *name).chain(["./bare.sh"]));
     let job = Job::new(&SANDBOXES[0], json!({"argv": ["{p}"], "each": [{"name": "p", "values": names}]}), &inputs);
-    for (task, (name, fix)) in (0..).zip(cases) {
+    for (task, (name, cause)) in (0..).zip(cases) {
         let (_, detail) = failure(job.try_run(task, &|_| false));
-        assert!(detail.starts_with(&format!("cannot run `{name}`: ")) && detail.contains(fix), "{detail}");
+        assert!(detail.starts_with(&format!("cannot run `{name}`: ")) && detail.contains(cause), "{detail}");
     }
     assert_eq!(job.run(7).result.outcome, Outcome::Exited(4), "a script without `#!` is for the shell");
 }

@@ -16,13 +16,11 @@ use crate::jobs::{job_output, tasks, watch};
 use crate::session::Session;
 use crate::session::body::Body;
 use crate::session::client::Request;
-use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Format};
-use forge_api::Code;
 use forge_api::job::Job;
 use forge_api::readable::counted;
 use request::Prepared;
-use serde_json::Value;
 
 pub async fn run(session: &Session, options: &Run) -> CommandResult {
     let format = session.global.output;
@@ -43,7 +41,7 @@ pub async fn run(session: &Session, options: &Run) -> CommandResult {
         }
         return done;
     }
-    let job = submit(session, &body).await?;
+    let job: Body<Job> = session.client.json(Request::post("/v1/jobs", &body)).await?;
     let id = &job.id;
     if options.detach {
         job_output::print(session, &job);
@@ -56,18 +54,4 @@ pub async fn run(session: &Session, options: &Run) -> CommandResult {
     }
     let job = watch::until_finished(session, id).await?;
     tasks::finish(session, &job, save).await
-}
-
-async fn submit(session: &Session, body: &Value) -> Result<Body<Job>, Failure> {
-    let job = session.client.json(Request::post("/v1/jobs", body)).await;
-    job.map_err(|failure| {
-        failure.with_fixes_from(|problem| match problem.code {
-            Code::Unschedulable => {
-                // The hub's own version of this suggestion names the JSON field.
-                let others = problem.fix.iter().filter(|fix| !fix.contains("allow_wait")).cloned();
-                others.chain(["pass `--allow-wait` to wait for a matching agent".into()]).collect()
-            }
-            _ => Vec::new(),
-        })
-    })
 }

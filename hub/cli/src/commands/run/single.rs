@@ -35,7 +35,7 @@ pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Sa
     // A signal during the submission is handled right after it, when there is a job to cancel.
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
-    let id = super::submit(session, body).await?.into_inner().id;
+    let id = session.client.json::<Job>(Request::post("/v1/jobs", body)).await?.id;
     let done = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
         _ = terminate.recv() => Err(Failure::silent(TERMINATED)),
@@ -127,6 +127,7 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
     let failure = |exit: u8, cause: Cause| {
         let detail = task.detail.as_deref().unwrap_or("the task failed");
         Failure::new(exit, &cause.name().replace('_', "-"), format!("{}: {detail}", job.id))
+            .with_remedies(&task.suggestions)
     };
     match (task.state, task.cause) {
         (TaskState::Succeeded, _) => Ok(0),
@@ -136,18 +137,18 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
             failure(RUN_FAILED, Cause::Signal).print(Format::Table);
             Ok(task.signal.and_then(|signal| signal.checked_add(128)).unwrap_or(RUN_FAILED))
         }
-        (_, Some(cause @ Cause::Timeout)) => Err(failure(TIMED_OUT, cause).with_fix("raise `--time-limit`")),
-        (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause).with_fix("raise `--memory`")),
-        (_, Some(cause @ Cause::OutOfDisk)) => Err(failure(RUN_FAILED, cause).with_fix("raise `--disk`")),
+        (_, Some(cause @ Cause::Timeout)) => Err(failure(TIMED_OUT, cause)),
+        (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause)),
         (_, Some(cause @ Cause::NotStarted)) => Err(failure(NOT_STARTED, cause)),
-        (_, Some(cause)) => Err(tasks::fix(job, cause).into_iter().fold(failure(RUN_FAILED, cause), Failure::with_fix)),
+        (_, Some(cause)) => Err(failure(RUN_FAILED, cause)),
     }
 }
 
 /// Describes a job that ended before its task did.
 fn job_failure(job: &Job) -> Failure {
     match job.error.as_ref().filter(|_| job.state != JobState::Cancelled) {
-        Some(error) => Failure::new(RUN_FAILED, &error.code, format!("{}: {}", job.id, error.detail)),
+        Some(error) => Failure::new(RUN_FAILED, &error.code, format!("{}: {}", job.id, error.detail))
+            .with_remedies(&error.suggestions),
         None => Failure::new(RUN_FAILED, "cancelled", format!("{} was cancelled", job.id)),
     }
 }

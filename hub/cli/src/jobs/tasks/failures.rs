@@ -10,10 +10,10 @@ use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, join};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, credits};
-use forge_api::task::{Cause, FailureGroup, Task, advice};
+use forge_api::remedy::{RaisedLimit, Suggestion};
+use forge_api::task::{Cause, FailureGroup, Task};
 use forge_api::task_log::LogStream;
 use owo_colors::Style;
-use std::time::Duration;
 
 /// Maximum number of causes that are shown, and of tasks that are named for each.
 const GROUPS_MAX: usize = 8;
@@ -50,9 +50,15 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
     let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
     let (mut failures, mut help, mut examples) = (Vec::new(), Vec::new(), Vec::new());
+    let settings = command_output::settings(job);
+    let raised = |group: &FailureGroup| RaisedLimit::against(group.cause, job, settings.as_ref()?);
+    let is_programs_own = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);
     for group in groups.iter().take(GROUPS_MAX) {
         failures.push(heading(group));
-        help.extend(fix(job, group.cause));
+        // Otherwise, the excerpt or the retry command already shows what helps.
+        if !is_programs_own(group) && raised(group).is_none() {
+            help.extend(group.suggestions.iter().map(Suggestion::for_cli));
+        }
         let Some(first) = group.tasks.first() else { continue };
         let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
         let mut excerpt = end_of_stderr(session, id, &task).await?;
@@ -68,14 +74,15 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge job logs {id} --failed"));
     }
-    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == forge_projections::jobs::Failure::TASKS);
-    if job.state == JobState::Failed && !is_own_error {
+    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == forge_event::Failure::TASKS);
+    let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
+    if job.state == JobState::Failed && (!is_own_error || never_started) {
         // Something else has stopped the job, such as its deadline.
-        help.extend(explain::remedies(session, job).await);
+        help.extend(explain::remedies(job));
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
-        let limits = larger_limits(job, &examples);
-        help.push(format!("run what did not succeed: forge job retry {id} --failed{limits} --wait"));
-        if groups.iter().any(|group| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception)) {
+        let retry = Suggestion::retry("run what did not succeed", id, true, groups.iter().filter_map(raised).collect());
+        help.push(retry.for_cli() + " --wait");
+        if groups.iter().any(is_programs_own) {
             help.push(match command_output::python_spec(job) {
                 Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
                 None => "add `--input FILE` for each file that you have changed since".into(),
@@ -85,13 +92,6 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     // Failed tasks speak for themselves, unless they have stopped the others.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
     Ok(Diagnosis { failures, replaces_error, help, scheduling: None })
-}
-
-/// Returns what helps against a cause, unless the task's own message or the retry command already shows it.
-pub fn fix(job: &Job, cause: Cause) -> Option<String> {
-    let is_needed = matches!(cause, Cause::MissingOutput | Cause::UnsafeOutput | Cause::TooManyOutputs | Cause::Lost);
-    let (first, rest) = advice(job, cause).trim_end_matches('.').split_at_checked(1).filter(|_| is_needed)?;
-    Some(first.to_lowercase() + rest)
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.
@@ -112,46 +112,4 @@ async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<S
     let end = text(&reader.next(&session.client).await?.bytes);
     let lines: Vec<&str> = end.lines().filter(|line| !line.trim().is_empty()).collect();
     Ok(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].iter().map(ToString::to_string).collect())
-}
-
-/// Returns the options that double the limits which these tasks have exceeded.
-fn larger_limits(job: &Job, tasks: &[Task]) -> String {
-    let size = |bytes: u64| match bytes.saturating_mul(2).div_ceil(1 << 20) {
-        mib if mib.is_multiple_of(1024) => format!("{}GiB", mib / 1024),
-        mib => format!("{mib}MiB"),
-    };
-    let option = |task: &Task| match task.cause? {
-        Cause::OutOfMemory => Some(format!(" --memory {}", size(task.memory_limit_bytes?))),
-        Cause::OutOfDisk => Some(format!(" --disk {}", size(job.shard_resources?.scratch_bytes))),
-        Cause::Timeout => {
-            let ms = command_output::settings(job)?.options.time_limit.0;
-            let doubled = humantime::format_duration(Duration::from_millis(ms.saturating_mul(2)));
-            Some(format!(" --time-limit {}", doubled.to_string().replace(' ', "")))
-        }
-        _ => None,
-    };
-    let mut options: Vec<String> = tasks.iter().filter_map(option).collect();
-    options.sort();
-    options.dedup_by(|one, other| one.split(' ').nth(1) == other.split(' ').nth(1));
-    options.concat()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use forge_adapters::command::{KIND, Spec};
-    use forge_event::{DurationMs, JobId, JobSubmitted, Timestamp};
-    use serde_json::json;
-
-    #[test]
-    fn retry_doubles_the_limits_that_were_exceeded() {
-        let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
-        let mut spec = Spec::default();
-        spec.options.time_limit = DurationMs(45 * 60_000);
-        (job.kind, job.request) = (KIND.into(), json!({"spec": spec}).as_object().cloned());
-        let task = |cause| Task { cause: Some(cause), memory_limit_bytes: Some(1 << 30), ..Task::default() };
-        let tasks = [Cause::Timeout, Cause::Exit, Cause::OutOfMemory].map(task);
-        assert_eq!(larger_limits(&job, &tasks), " --memory 2GiB --time-limit 1h30m");
-        assert_eq!(larger_limits(&job, &tasks[1..2]), "");
-    }
 }

@@ -6,7 +6,7 @@ pub mod logs;
 mod rows;
 mod table;
 
-pub use failures::{diagnose, fix};
+pub use failures::diagnose;
 pub use log_reader::LogReader;
 pub use table::print as print_rows;
 

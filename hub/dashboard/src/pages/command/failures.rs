@@ -45,7 +45,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                 }
                 @match retry.button(*cause).filter(|_| may_retry) {
                     Some(button) => (button),
-                    None => { p { (sentence(task::advice(job, *cause))) } }
+                    None => { p { @for step in &groups[0].suggestions { (sentence(&step.change)) " " } } }
                 }
             }
         });

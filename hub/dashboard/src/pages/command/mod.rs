@@ -110,7 +110,7 @@ impl<'j> Command<'j> {
     /// Returns whether the failures say all that the job's error would.
     pub fn explains_error(&self) -> bool {
         let is_listed = self.counts.failed > 0 && self.counts.cancelled == 0 && self.summary.is_ok();
-        is_listed && self.job.error.as_ref().is_some_and(|error| error.code == forge_projections::jobs::Failure::TASKS)
+        is_listed && self.job.error.as_ref().is_some_and(|error| error.code == forge_event::Failure::TASKS)
     }
 
     /// Renders the header's button that runs the unsuccessful tasks again, if there are any.

@@ -2,10 +2,11 @@
 
 use crate::components::confirmation;
 use crate::form::{Form, GIB};
-use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
+use forge_adapters::command::Spec;
 use forge_adapters::fields::duration;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{binary_bytes, counted, span};
+use forge_api::remedy::RaisedLimit::{self, *};
 use forge_api::task::{Cause, FailureGroup};
 use forge_api::{Code, Problem};
 use forge_event::DurationMs;
@@ -24,6 +25,18 @@ struct Limit {
     raised_to: Option<String>,
 }
 
+/// Returns the name, the label and the value of the retry form's field for a limit.
+pub fn field(limit: &RaisedLimit) -> (&'static str, &'static str, String) {
+    let gib = |bytes: &u64| if *bytes > 0 { (*bytes as f64 / GIB).to_string() } else { String::new() };
+    match limit {
+        DeadlineMs(ms) => ("deadline", "Deadline", duration::show(DurationMs(*ms))),
+        MaxCredits(credits) => ("max_credits", "Credit limit", credits.clone()),
+        MemoryBytes(bytes) => ("mem_bytes_min", "Memory (GiB)", gib(bytes)),
+        ScratchBytes(bytes) => ("scratch_bytes_min", "Scratch space (GiB)", gib(bytes)),
+        TimeLimitMs(ms) => ("time_limit", "Time limit", duration::show(DurationMs(*ms))),
+    }
+}
+
 /// The suggested retry of a job, which doubles each limit that a task has exceeded.
 pub struct Retry<'j> {
     job: &'j Job,
@@ -32,35 +45,25 @@ pub struct Retry<'j> {
 
 impl<'j> Retry<'j> {
     pub fn new(job: &'j Job, spec: &Spec, failures: &[FailureGroup]) -> Retry<'j> {
-        let is_exceeded = |cause: Cause| failures.iter().any(|group| group.cause == cause);
-        // With `max_memory`, a task has already been tried with more than the job reserves.
-        let size = |cause, name, label, noun: &str, (reserved, tried): (u64, u64)| {
-            let raised = Some(tried.max(reserved).saturating_mul(2)).filter(|bytes| *bytes > 0 && is_exceeded(cause));
-            let bytes = raised.unwrap_or(reserved);
-            let value = if bytes > 0 { (bytes as f64 / GIB).to_string() } else { String::new() };
-            Limit {
-                cause,
-                name,
-                label,
-                value,
-                raised_to: raised.map(|bytes| format!("{} {noun}", binary_bytes(bytes))),
-            }
-        };
         let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
-        let longer = Some(DurationMs((spec.options.time_limit.0 * 2).min(TIME_LIMIT_MAX.0)));
-        let longer = longer.filter(|longer| is_exceeded(Cause::Timeout) && *longer != spec.options.time_limit);
-        let time = Limit {
-            cause: Cause::Timeout,
-            name: "time_limit",
-            label: "Time limit",
-            value: duration::show(longer.unwrap_or(spec.options.time_limit)),
-            raised_to: longer.map(|limit| format!("a time limit of {}", span(limit.0))),
-        };
-        let memory = (memory, spec.options.max_memory.unwrap_or(0));
-        let memory = size(Cause::OutOfMemory, "mem_bytes_min", "Memory (GiB)", "of memory", memory);
-        let scratch =
-            size(Cause::OutOfDisk, "scratch_bytes_min", "Scratch space (GiB)", "of scratch space", (scratch, 0));
-        Retry { job, limits: [memory, time, scratch] }
+        let current = [
+            (Cause::OutOfMemory, MemoryBytes(memory)),
+            (Cause::Timeout, TimeLimitMs(spec.options.time_limit.0)),
+            (Cause::OutOfDisk, ScratchBytes(scratch)),
+        ];
+        let limits = current.map(|(cause, current)| {
+            let is_exceeded = failures.iter().any(|group| group.cause == cause);
+            let raised = RaisedLimit::against(cause, job, spec).filter(|_| is_exceeded);
+            let raised_to = match raised {
+                Some(MemoryBytes(bytes)) => Some(format!("{} of memory", binary_bytes(bytes))),
+                Some(ScratchBytes(bytes)) => Some(format!("{} of scratch space", binary_bytes(bytes))),
+                Some(TimeLimitMs(ms)) => Some(format!("a time limit of {}", span(ms))),
+                _ => None,
+            };
+            let (name, label, value) = field(&raised.unwrap_or(current));
+            Limit { cause, name, label, value, raised_to }
+        });
+        Retry { job, limits }
     }
 
     fn action(&self) -> String {
@@ -134,8 +137,15 @@ mod tests {
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
         job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 100 << 20, gpus: 0, scratch_bytes: 0 });
         let suggested = |spec: &Spec, cause| {
-            let group =
-                FailureGroup { cause, exit_code: None, signal: None, count: 1, detail: String::new(), tasks: vec![] };
+            let group = FailureGroup {
+                cause,
+                exit_code: None,
+                signal: None,
+                count: 1,
+                detail: String::new(),
+                suggestions: vec![],
+                tasks: vec![],
+            };
             let fields = Retry::new(&job, spec, &[group]).limits.map(|limit| (limit.name.to_string(), limit.value));
             let request = request(&Form(fields.into())).expect("valid form");
             (request["requirements"].clone(), request["time_limit"].clone())

@@ -4,7 +4,7 @@ use super::logs;
 use crate::api::with_query;
 use crate::components::{Properties, id_link, label, link, name_of, page_header, sentence, status};
 use crate::layout::{self, Page};
-use crate::pages::{explanation, files};
+use crate::pages::{explanation, failure, files};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
@@ -20,8 +20,6 @@ use forge_api::{Problem, text};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-
-pub use forge_api::task::advice;
 
 /// Maximum number and size of the output files that are shown as images.
 const IMAGES_MAX: usize = 6;
@@ -102,7 +100,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             section #cause class="failure" {
                 h2 { (cause_label(job, cause)) }
                 @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
-                p class="muted" { (sentence(advice(job, cause))) }
+                div class="muted" { (failure::steps(&task.suggestions)) }
             }
         }
         div #task class=[has_sidebar.then_some("with-sidebar")] {

@@ -1,9 +1,9 @@
 //! The overview of a job's tasks: their counts, their failures and their columns.
 
 use super::table::{Entry, Rows};
-use forge_api::Problem;
 use forge_api::job::TaskProgress;
 use forge_api::task::{Cause, ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
+use forge_api::{Problem, remedy};
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -42,6 +42,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 signal: *signal,
                 count: 0,
                 detail: failure.detail.clone(),
+                suggestions: remedy::of_task(&row, *cause),
                 tasks: Vec::new(),
             });
             group.count += 1;

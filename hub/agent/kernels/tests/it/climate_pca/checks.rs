@@ -197,7 +197,7 @@ fn invalid_values_are_located() {
     }
     let filled = [netcdf(false, GRID, 0, &[variable(&[0, 1, 2], SHORT).number("_FillValue", SHORT, 0.0)])];
     let fault = outcome(&blobs, spec_of(&blobs, &filled, json!({"mask": "nan"}))).expect_err("a fill value");
-    assert!(fault.0 == "infinite-value" && fault.1.ends_with("`mask=fill`"), "{fault:?}");
+    assert!(fault.0 == "infinite-value" && fault.1.ends_with("is infinite or a fill value"), "{fault:?}");
 }
 
 /// Matches the behavior of the `eofs` package on centered data.

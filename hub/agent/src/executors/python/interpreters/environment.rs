@@ -155,7 +155,9 @@ impl Builder {
             return Ok(());
         }
         let mib = self.bytes_max >> 20;
-        Err(failed(&format!("the packages exceed the agent's limit of {mib} MiB, which is a quarter of its `--disk`")))
+        Err(failed(&format!(
+            "the packages exceed the agent's limit of {mib} MiB, which is a quarter of its disk space"
+        )))
     }
 }
 

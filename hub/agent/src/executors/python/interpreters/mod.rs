@@ -115,7 +115,7 @@ impl Interpreters {
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
         let Some(python) = self.pythons.iter().find(|python| python.version == version) else {
-            let detail = format!("this agent does not have Python {version}; its owner can add it with `--python`");
+            let detail = format!("this agent does not have Python {version}");
             return Err(Stop::failed("python-not-found", detail));
         };
         let Some(packages) = packages else {

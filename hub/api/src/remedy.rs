@@ -1,0 +1,319 @@
+//! The table of remedies: what to do about a job that has failed, is waiting or was rejected.
+//!
+//! Each row has words that suit every reader and, where there is one, the same step as a CLI command and in Python. A
+//! client shows the words and its own column. What is specific to one kind's input comes from [`Adapter::advice`].
+
+use crate::job::Job;
+use crate::task::Cause;
+use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
+use forge_adapters::fields::duration;
+use forge_event::*;
+use forge_projections::adapter::{Adapter, DEFAULT_ADVICE};
+use forge_projections::jobs::Job as JobRecord;
+use forge_projections::{Adapters, Remedy, RowOutcome, TaskRow};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A step that would help, in the terms of each client.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Suggestion {
+    /// What to do, without the syntax of any client.
+    #[schema(example = "allow more time")]
+    pub change: String,
+    /// The CLI command or option that makes the change, if there is one.
+    pub command: Option<String>,
+    /// The Python call or argument that makes the change, if there is one.
+    pub python: Option<String>,
+    /// If the step is to retry the job: the limits to raise, which may be none.
+    pub retry: Option<Vec<RaisedLimit>>,
+    /// How many more agents would meet the requirements.
+    pub additional_agents: Option<u64>,
+}
+
+/// The new value of a limit that a job or its tasks have exceeded.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RaisedLimit {
+    DeadlineMs(u64),
+    MaxCredits(String),
+    MemoryBytes(u64),
+    ScratchBytes(u64),
+    TimeLimitMs(u64),
+}
+
+/// A row: `words`, `words, CLI` or `words, CLI, Python`. Each is a format string.
+macro_rules! row {
+    ($change:literal $(, $command:literal $(, $python:literal)?)?) => {
+        Suggestion {
+            change: format!($change),
+            $(command: Some(format!($command)), $(python: Some(format!($python)),)?)?
+            ..Suggestion::default()
+        }
+    };
+}
+
+impl Suggestion {
+    /// Returns the step as the CLI shows it.
+    pub fn for_cli(&self) -> String {
+        match (&self.command, self.additional_agents) {
+            (Some(command), _) => format!("{}: {command}", self.change),
+            (_, Some(count)) => {
+                format!("{} ({} would match)", self.change, crate::readable::counted(count, "more agent"))
+            }
+            _ => self.change.clone(),
+        }
+    }
+
+    /// Suggests retrying a job with higher limits. With `failed_only`, the tasks that succeeded do not run again.
+    pub fn retry(change: &str, id: &str, failed_only: bool, limits: Vec<RaisedLimit>) -> Suggestion {
+        let options = limits.iter().map(|limit| match limit {
+            RaisedLimit::DeadlineMs(ms) => ("deadline", duration::show(DurationMs(*ms))),
+            RaisedLimit::MaxCredits(credits) => ("max_credits", credits.clone()),
+            RaisedLimit::MemoryBytes(bytes) => ("memory", size(*bytes)),
+            RaisedLimit::ScratchBytes(bytes) => ("disk", size(*bytes)),
+            RaisedLimit::TimeLimitMs(ms) => ("time_limit", duration::show(DurationMs(*ms))),
+        });
+        let flags: String = options.clone().map(|(name, to)| format!(" --{} {to}", name.replace('_', "-"))).collect();
+        let arguments = options.map(|(name, to)| format!("{name}='{to}'")).collect::<Vec<_>>().join(", ");
+        let failed = if failed_only { " --failed" } else { "" };
+        let row = row!("{change}", "forge job retry {id}{failed}{flags}", "hub.job('{id}').retry({arguments})");
+        Suggestion { retry: Some(limits), ..row }
+    }
+}
+
+impl RaisedLimit {
+    /// Returns twice the limit that a task with this `cause` has exceeded, if there is one and it can be raised.
+    pub fn against(cause: Cause, job: &Job, spec: &Spec) -> Option<RaisedLimit> {
+        let doubled = |value: u64| (value > 0).then(|| value.saturating_mul(2));
+        let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
+        match cause {
+            // With `max_memory`, a task has already been tried with more than the job reserves.
+            Cause::OutOfMemory => {
+                doubled(memory.max(spec.options.max_memory.unwrap_or(0))).map(RaisedLimit::MemoryBytes)
+            }
+            Cause::OutOfDisk => doubled(scratch).map(RaisedLimit::ScratchBytes),
+            Cause::Timeout if spec.options.time_limit < TIME_LIMIT_MAX => {
+                doubled(spec.options.time_limit.0).map(|ms| RaisedLimit::TimeLimitMs(ms.min(TIME_LIMIT_MAX.0)))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Formats a size as an option's value, rounded up to a whole MiB.
+fn size(bytes: u64) -> String {
+    match bytes.div_ceil(1 << 20) {
+        mib if mib.is_multiple_of(1024) => format!("{}GiB", mib / 1024),
+        mib => format!("{mib}MiB"),
+    }
+}
+
+/// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
+pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Suggestion> {
+    let retry_with = |change, limits| Suggestion::retry(change, &id.to_string(), job.succeeded_task_count > 0, limits);
+    let retry = |change| retry_with(change, Vec::new());
+    let Some(failure) = &job.error else { return Vec::new() };
+    match failure {
+        Failure::Cancelled(_) => Vec::new(),
+        Failure::Deadline(limit) => {
+            let longer = RaisedLimit::DeadlineMs(limit.0.saturating_mul(2));
+            vec![retry_with("allow more time, including any wait for agents", vec![longer])]
+        }
+        Failure::Dependency { job: cause, .. } => vec![
+            row!("find out why {cause} did not succeed", "forge job show {cause}", "hub.job('{cause}').explain()"),
+            row!(
+                "retry it, and run this job after the new one",
+                "forge job retry {id} --after JOB",
+                "hub.job('{id}').retry(after=JOB)"
+            ),
+        ],
+        Failure::NoPrice(_) => vec![retry("ask an operator to set a price for this kind, then retry")],
+        Failure::Credits { project, expense, cost, limit } => {
+            let mut steps = match limit {
+                CreditLimit::Job { max, .. } => {
+                    let higher = Credits(max.0.saturating_mul(2).max(cost.0)).to_string();
+                    let higher = RaisedLimit::MaxCredits(higher.trim_end_matches('0').trim_end_matches('.').into());
+                    vec![retry_with("raise the job's credit limit", vec![higher])]
+                }
+                _ => vec![
+                    row!("check the project's credits and quota", "forge project show {project}"),
+                    retry("ask an operator for more, then retry"),
+                ],
+            };
+            if *expense == Expense::Task {
+                steps.push(row!(
+                    "reserve less with a shorter time limit",
+                    "forge job retry {id} --failed --time-limit DURATION",
+                    "hub.job('{id}').retry(time_limit=...)"
+                ));
+            }
+            steps
+        }
+        Failure::ShardCrashed(shard) => {
+            let reserved = Some(job.demand(*shard).resources().memory_bytes).filter(|bytes| *bytes > 0);
+            let more = reserved.map(|bytes| RaisedLimit::MemoryBytes(bytes.saturating_mul(2)));
+            vec![retry_with("if the shard ran out of memory, reserve more", Vec::from_iter(more))]
+        }
+        Failure::Attempts { reason: RequeueReason::DiskFull, .. } => {
+            vec![retry("free disk space on the agents, or add one that has more, then retry")]
+        }
+        Failure::Attempts { last: Some(last), .. } if !of_code(&last.code).is_empty() => of_code(&last.code),
+        Failure::Attempts { .. } | Failure::TooManyRecalls | Failure::TooManyRetries { .. } => vec![
+            row!("see why the attempts failed", "forge job logs {id}"),
+            retry("check that the agents are healthy, then retry"),
+        ],
+        Failure::Tasks { .. } => vec![
+            row!("see how each task ended", "forge job show {id}", "hub.job('{id}').tasks()"),
+            retry("run the tasks that did not succeed"),
+        ],
+        Failure::TasksNotStarted { .. } => vec![
+            row!("to try the other tasks regardless, set a failure limit", "--max-failures N", "max_failures=N"),
+            retry("fix what kept the tasks from starting, then retry"),
+        ],
+        Failure::Effect(_, EffectFailure::TooManyInputs { dependency: job, .. }) => {
+            vec![row!("have {job} write fewer files, or wait for it without its files", "--after {job}=")]
+        }
+        Failure::Effect(_, EffectFailure::Memory { pointer, .. }) if pointer == "/shard_cells" => {
+            hub_memory("use fewer, larger shards")
+        }
+        Failure::AccumulatorQuota { .. } | Failure::Effect(..) | Failure::Permanent { .. } => match failure.code() {
+            "effect-crashed" => vec![retry("retry if the nodes stopped for another reason, or else report a bug")],
+            "blob-unreadable" | "blob-unwritable" | "job-unreadable" | "overloaded" => {
+                vec![retry("check that the hub's nodes are healthy, then retry")]
+            }
+            code if !of_code(code).is_empty() => of_code(code),
+            code => {
+                let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
+                let advice = adapter.map_or(DEFAULT_ADVICE, |adapter| Adapter::advice(adapter, code));
+                vec![row!("{advice}")]
+            }
+        },
+    }
+}
+
+/// Returns what to do about a task that has failed with this cause.
+pub fn of_task(row: &TaskRow, cause: Cause) -> Vec<Suggestion> {
+    match &row.outcome {
+        RowOutcome::Abandoned(why) if !of_code(why.code()).is_empty() => of_code(why.code()),
+        _ => of_code(cause.name()),
+    }
+}
+
+/// Returns what to do about work that exceeds a node's memory budget. `fix` says how the job would need less.
+pub fn hub_memory(fix: &str) -> Vec<Suggestion> {
+    vec![row!("{fix}, or ask the operator to raise the nodes' work memory", "--work-memory SIZE")]
+}
+
+/// Returns what to do about a [`Diagnostic`]'s code or the name of a task's [`Cause`], whatever the job's kind.
+pub fn of_code(code: &str) -> Vec<Suggestion> {
+    let grant = || row!("if it is installed, the agent's owner can grant access to it", "--sandbox-read PATH");
+    vec![match code {
+        "exit" | "exception" => {
+            row!("check stderr; if the failure is temporary, allow retries", "--retries N", "retries=N")
+        }
+        "signal" => row!("check stderr to see why the program crashed or was killed"),
+        "timeout" => row!("raise the time limit", "--time-limit DURATION", "time_limit="),
+        "out_of_memory" => {
+            let grow = row!("let tasks that need it retry with more memory", "--max-memory SIZE", "max_memory=");
+            return vec![row!("reserve more memory", "--memory SIZE", "memory="), grow];
+        }
+        "out_of_disk" | "inputs-too-large" => row!("reserve more scratch space", "--disk SIZE", "disk="),
+        "missing_output" => {
+            row!("declare outputs relative to the program's working directory", "--output PATH", "outputs=")
+        }
+        "unsafe_output" => row!("write regular files, or put links and special files into an archive"),
+        "too_many_outputs" => row!("put the files into an archive, and declare that as the output"),
+        "lost" => row!("check why its agents crashed or disconnected, then retry"),
+        "not_started" => row!("check that the agents can run the program and install what it needs"),
+        "program-not-found" => {
+            let send = row!("install the program on the agents, or send it as an input", "--input FILE", "inputs=");
+            return vec![send, grant()];
+        }
+        "interpreter-not-found" => row!("use `#!/usr/bin/env NAME` and Unix line endings, or link a binary statically"),
+        "program-not-started" => return vec![row!("check that the program is executable (`chmod +x`)"), grant()],
+        "arguments-too-long" => row!("pass long values as files"),
+        "launcher-failed" => row!("ask the agent's owner to correct its launcher", "--launcher COMMAND"),
+        "gpu-unavailable" => row!("ask the agent's owner to check its GPUs and CUDA_VISIBLE_DEVICES", "--gpu MODEL"),
+        "network-not-allowed" => row!("ask the agent's owner to allow the network", "--allow-network"),
+        "python-not-found" => row!("ask the agent's owner to add this version of Python", "--python PATH"),
+        "accumulator-budget-exceeded" | "effect-timeout" => row!("split the work into smaller jobs"),
+        Failure::HUB_MEMORY => return hub_memory("split the work into smaller jobs"),
+        ShardReportedFailed::OTHER_BUILD => row!("require a single `cpu_class`"),
+        ShardReportedFailed::OVER_QUOTA => {
+            row!("ask an operator for a higher quota, or delete blobs or jobs", "forge job delete JOB", "job.delete()")
+        }
+        _ => return Vec::new(),
+    }]
+}
+
+impl From<Remedy> for Suggestion {
+    fn from(remedy: Remedy) -> Suggestion {
+        use Remedy::*;
+        match remedy {
+            Explain(id) => row!("find out what {id} is waiting for", "forge explain {id}", "hub.job('{id}').explain()"),
+            WaitFor(id) => row!("wait for {id} first", "forge job wait {id}", "hub.job('{id}').wait()"),
+            Resume(id) => row!("resume the job", "forge job resume {id}"),
+            Rerun(id) => row!("run the job again", "forge job retry {id}", "hub.job('{id}').retry()"),
+            ReplaceDependency(id, folder) => {
+                let folder = folder.map_or(String::new(), |folder| format!(", then --after JOB={folder}"));
+                row!("retry {id}, and use the new job", "forge job retry {id}{folder}", "hub.job('{id}').retry()")
+            }
+            FindJob => row!("look up the job's ID", "forge job list", "hub.jobs()"),
+            UploadBlob => row!("upload the file first", "forge blob put FILE"),
+            AllowWait => {
+                row!("let the job wait for a matching agent (`allow_wait`)", "--allow-wait", "allow_wait=True")
+            }
+            RaisePriority(id, to) => row!("raise the priority to {to}", "forge job set {id} --priority {to}"),
+            RaiseMaxCredits(id, to) => {
+                row!("raise the job's limit to at least {to} credits", "forge job set {id} --max-credits {to}")
+            }
+            ShortenTimeLimit => row!("reserve less with a shorter time limit", "--time-limit DURATION", "time_limit="),
+            AddCredits { project, amount, has_next_stage } => {
+                let later = if has_next_stage { "; later stages will need more" } else { "" };
+                row!("add {amount} credits to the project{later}", "forge project credits {project} {amount}")
+            }
+            RaiseShardQuota(id, to) => {
+                row!(
+                    "raise the project's quota to {to} running shards or tasks",
+                    "forge project quota {id} --shards {to}"
+                )
+            }
+            Relax(change, count) => Suggestion { additional_agents: Some(count), ..row!("{change}") },
+            AddAgent(filter, kind, required) => {
+                let flag = match *required {
+                    Requirements { cpus: cpus @ 2.., .. } => Some(format!("--cpus {cpus}")),
+                    Requirements { mem_bytes_min: bytes @ 1.., .. } => Some(format!("--memory {}", size(bytes))),
+                    // A quarter of an agent's disk space caches inputs.
+                    Requirements { scratch_bytes_min: bytes @ 1.., .. } => {
+                        Some(format!("--disk {}", size(bytes.div_ceil(3).saturating_mul(4))))
+                    }
+                    _ => required.regions.first().map(|region| format!("--region {region}")),
+                };
+                let command =
+                    flag.or(kind.map(|kind| format!("--kind {kind}"))).map(|flag| format!("forge agent run {flag}"));
+                Suggestion { command, ..row!("connect an agent that matches {filter}") }
+            }
+            InviteAgent => row!("enrol an agent", "forge agents invite"),
+            ReleaseAgent => row!("have an operator release an agent", "forge agents release AGENT"),
+            Undrain(id) => row!("lift the drain", "forge agents undrain {id}"),
+            AllowCommands(id) => row!(
+                "start an agent that accepts them, unconfined if it has no sandbox",
+                "forge agent run --allow-commands {id} [--allow-unconfined]"
+            ),
+            AllowNetwork(id) => row!(
+                "run the job without the network, or start an agent that allows it",
+                "forge agent run --allow-commands {id} --allow-network"
+            ),
+            AllowProvider(id, provider) => {
+                let provider = provider.map_or("PROVIDER".into(), |provider| provider.to_string());
+                row!(
+                    "allow a provider that you trust with your programs and data",
+                    "forge project allow {id} {provider}"
+                )
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

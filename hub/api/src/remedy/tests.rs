@@ -1,0 +1,76 @@
+//! Tests of the table of remedies.
+
+use super::*;
+use crate::resources::Resources;
+use forge_projections::jobs::Stage;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+fn first_step(failure: Failure) -> Suggestion {
+    let stage = Stage {
+        shards: Run { first: 0, last: 0 },
+        plan_body: [].into(),
+        planned: EventIndex(6),
+        last: true,
+        discarded: false,
+        accumulator_bytes: 0,
+        shard_cost_ns: 0,
+        demand: Arc::new(Requirements { mem_bytes_min: 448 << 20, ..Requirements::default() }.into()),
+    };
+    let mut job = JobRecord::default();
+    (job.error, job.stages) = (Some(failure), vec![stage]);
+    of_job(JobId(5), &job, &forge_adapters::Registry).remove(0)
+}
+
+#[test]
+fn exceeded_limit_is_doubled_in_each_readers_terms() {
+    let limit = CreditLimit::Job { max: Credits(350_000), spent: Credits(0) };
+    let credits = Failure::Credits { project: ProjectId(4), expense: Expense::Job, cost: Credits(400_000), limit };
+    for (failure, flag, argument) in [
+        (Failure::Deadline(DurationMs(30 * 60_000)), "--deadline 1h", "deadline='1h'"),
+        (credits, "--max-credits 0.7", "max_credits='0.7'"),
+        (Failure::ShardCrashed(0), "--memory 896MiB", "memory='896MiB'"),
+    ] {
+        let step = first_step(failure);
+        assert_eq!(step.command, Some(format!("forge job retry j5 {flag}")));
+        assert_eq!(step.python, Some(format!("hub.job('j5').retry({argument})")));
+        assert_eq!(step.retry.map(|limits| limits.len()), Some(1));
+    }
+}
+
+#[test]
+fn storage_failure_is_retried_but_bad_input_is_not() {
+    let retry = |code: &str| {
+        let last = Diagnostic { code: code.into(), text: String::new() };
+        first_step(Failure::Permanent { shard: 0, attempts: 2, last }).retry
+    };
+    assert_eq!((retry("blob-unreadable"), retry("input-unreadable")), (Some(Vec::new()), None));
+}
+
+#[test]
+fn retry_doubles_the_limits_that_tasks_exceeded() {
+    let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
+    job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 1 << 30, gpus: 0, scratch_bytes: 0 });
+    let raised = Cause::ALL.into_iter().filter_map(|cause| RaisedLimit::against(cause, &job, &Spec::default()));
+    let retry = Suggestion::retry("retry", "j5", true, raised.collect());
+    assert_eq!(retry.for_cli(), "retry: forge job retry j5 --failed --time-limit 2h --memory 2GiB");
+}
+
+#[test]
+fn every_cause_has_a_remedy() {
+    assert_eq!(Cause::ALL.into_iter().find(|cause| of_code(cause.name()).is_empty()), None);
+}
+
+#[test]
+fn python_package_has_the_current_remedies_for_calls() {
+    let rows = [Cause::Timeout, Cause::OutOfMemory, Cause::OutOfDisk].map(|cause| {
+        let steps = of_code(cause.name()).into_iter().map(|step| json!({"change": step.change, "python": step.python}));
+        (cause.name(), json!({"suggestions": Value::from_iter(steps)}))
+    });
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/forge_hub/_remedies.json");
+    let current = format!("{}\n", Value::from_iter(rows));
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &current).expect("the package is writable");
+    }
+    assert_eq!(std::fs::read_to_string(path).ok(), Some(current), "rerun with UPDATE_GOLDEN=1");
+}

@@ -1,0 +1,161 @@
+//! Why a job, an effect or a task failed. These are values: their messages and remedies are written when they are read.
+
+use crate::{AttemptNumber, Credits, DurationMs, EffectId, JobId, ProjectId, RequeueReason, ShardIndex};
+use alloc::string::String;
+use serde::{Deserialize, Serialize};
+
+/// What a program, a file reader or the operating system reported. The rules may copy `text`, but act only on `code`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Diagnostic {
+    /// Kebab-case, such as `program-not-found`.
+    pub code: String,
+    /// Untrusted, possibly empty, and at most [`crate::limits::ATTEMPT_LOG_BYTES_MAX`] bytes.
+    pub text: String,
+}
+
+/// Why a job has no result.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Failure {
+    /// With the client's note. The event for this is `job.cancelled`.
+    Cancelled(Option<String>),
+    /// The job did not finish within this time of its submission.
+    Deadline(DurationMs),
+    /// A job that it runs after did not succeed.
+    Dependency { job: JobId, was_cancelled: bool },
+    /// The price table has no entry for this kind.
+    NoPrice(String),
+    /// A limit does not allow reserving `cost`.
+    Credits { project: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit },
+    /// The job's accumulators exceed the project's quota. If they do so only with those of `others`, it waits instead.
+    AccumulatorQuota { project: ProjectId, bytes: u64, quota: u64, others: Option<u64> },
+    /// Work on the hub failed.
+    Effect(EffectId, EffectFailure),
+    /// A shard failed in a way that would recur on any agent.
+    Permanent { shard: ShardIndex, attempts: u16, last: Diagnostic },
+    /// A shard has used up its attempts, the last of which ended for `reason`.
+    Attempts { shard: ShardIndex, attempts: u16, reason: RequeueReason, last: Option<Diagnostic> },
+    /// This shard crashed an agent, and did so again when it ran alone.
+    ShardCrashed(ShardIndex),
+    /// Recalls have used up the attempt numbers.
+    TooManyRecalls,
+    /// Too many shards are waiting for another attempt.
+    TooManyRetries { count: u64, limit: u64 },
+    /// Some tasks failed. If any are `unfinished`, `max_failures` stopped the job.
+    Tasks { failed: u64, unfinished: u64, total: u64 },
+    /// The first `tried` tasks were abandoned before any task had a result.
+    TasksNotStarted { tried: u32, unfinished: u64, last: Abandonment },
+}
+
+crate::named! {
+    /// What credits are reserved for.
+    pub enum Expense {
+        Job = "job",
+        NextStage = "next_stage",
+        PlannedStages = "planned_stages",
+        Task = "task",
+    }
+}
+
+/// A limit on the credits that a job can reserve.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum CreditLimit {
+    /// The job's own `max_credits`. `spent` is what counts against it besides the cost.
+    Job { max: Credits, spent: Credits },
+    /// The project's balance.
+    Balance { available: Credits, reserved: Credits },
+    /// The project's limit for a whole day.
+    Daily(Credits),
+    /// What is left of that limit today.
+    Today(Credits),
+    /// The project's quota of reserved credits.
+    Quota { max: Credits, reserved: Credits },
+}
+
+/// Why the hub could not plan a job, reduce it, list its inputs or check one of its results.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum EffectFailure {
+    /// The job's files could not be read, used or written.
+    Reported(Diagnostic),
+    /// The work exceeds a node's memory budget, because of the request's field at this JSON `pointer`.
+    Memory { pointer: String, bytes: u64, limit: u64 },
+    /// The work exceeded this time limit.
+    TimedOut(DurationMs),
+    /// The work hit a bug in the hub.
+    Panicked,
+    /// A node died twice during the work.
+    Crashed,
+    /// Too much of the project's work was waiting.
+    Overloaded,
+    /// The node lacks the job or its adapter, or cannot decode its accumulators.
+    JobUnreadable,
+    /// This dependency was deleted as the job was submitted.
+    DependencyDeleted(JobId),
+    /// With the outputs of `dependency`, the job has too many input files.
+    TooManyInputs { dependency: JobId, limit: u64 },
+    /// The plan has no shards, or brings the job to this many, which exceeds the limit.
+    ShardCount(u64),
+    /// The plan has this many bytes, which do not fit into an event.
+    PlanBytes(u64),
+}
+
+/// Why a task gets no further attempt, although it has no result.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Abandonment {
+    /// Its last agent could not run it.
+    Reported(Diagnostic),
+    /// Its last attempt ended without a report.
+    Lost { attempt: AttemptNumber, reason: RequeueReason },
+    /// It crashed an agent, and did so again when it ran alone.
+    Crashed,
+}
+
+impl Failure {
+    /// The code of a job that failed because its tasks did.
+    pub const TASKS: &str = "tasks-failed";
+    /// The code of work that exceeds a node's memory budget.
+    pub const HUB_MEMORY: &str = "hub-memory-exceeded";
+
+    /// Returns the code that clients branch on.
+    pub fn code(&self) -> &str {
+        match self {
+            Failure::Cancelled(_) => "cancelled",
+            Failure::Deadline(_) => "deadline-exceeded",
+            Failure::Dependency { .. } => "dependency-failed",
+            Failure::NoPrice(_) => "no-price",
+            Failure::Credits { .. } => "quota-exceeded",
+            Failure::AccumulatorQuota { .. } => "accumulator-budget-exceeded",
+            Failure::Effect(_, failure) => failure.code(),
+            Failure::Permanent { last, .. } => &last.code,
+            Failure::Attempts { .. } | Failure::TooManyRecalls => "attempts-exhausted",
+            Failure::ShardCrashed(_) => "shard-crashed",
+            Failure::TooManyRetries { .. } => "too-many-exceptions",
+            Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => Failure::TASKS,
+        }
+    }
+}
+
+impl EffectFailure {
+    /// Returns the code that clients branch on.
+    pub fn code(&self) -> &str {
+        match self {
+            EffectFailure::Reported(reported) => &reported.code,
+            EffectFailure::Memory { .. } => Failure::HUB_MEMORY,
+            EffectFailure::TimedOut(_) => "effect-timeout",
+            EffectFailure::Panicked => "effect-panicked",
+            EffectFailure::Crashed => "effect-crashed",
+            EffectFailure::Overloaded => "overloaded",
+            EffectFailure::JobUnreadable => "job-unreadable",
+            EffectFailure::DependencyDeleted(_) => "dependency-deleted",
+            EffectFailure::TooManyInputs { .. } => "too-many-inputs",
+            EffectFailure::ShardCount(_) => "plan-too-large",
+            EffectFailure::PlanBytes(_) => "too-large-inline",
+        }
+    }
+}
+
+impl Abandonment {
+    /// Returns the code that clients branch on.
+    pub fn code(&self) -> &str {
+        if let Abandonment::Reported(reported) = self { &reported.code } else { "lost" }
+    }
+}

@@ -1,0 +1,131 @@
+//! The message of each failure. The rules cannot import this module, so rewording one changes no decision or digest.
+//!
+//! A message says what happened. What to do about it is in `forge_api::remedy`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::*;
+
+const CRASHED: &str = "crashed its agent, and did so again when it was retried alone";
+
+/// Says why a job has no result. For a cancelled job, this is the client's note, which may be empty.
+pub fn of_job(id: JobId, failure: &Failure) -> String {
+    match failure {
+        Failure::Cancelled(note) => note.clone().unwrap_or_default(),
+        Failure::Deadline(DurationMs(ms)) => format!("the job did not finish within {ms} ms of its submission"),
+        Failure::Dependency { job, was_cancelled: true } => format!("dependency {job} was cancelled"),
+        Failure::Dependency { job, .. } => format!("dependency {job} failed"),
+        Failure::NoPrice(kind) => format!("no price is set for kind `{kind}`"),
+        Failure::Credits { project, expense, cost, limit } => of_credits(*project, *expense, *cost, *limit),
+        Failure::AccumulatorQuota { project, bytes, quota, others } => {
+            let why = match others {
+                Some(others) => {
+                    format!("but other jobs have reserved {others} of the {quota} bytes of project {project}")
+                }
+                None => format!("which exceeds the quota of project {project} ({quota} bytes)"),
+            };
+            format!("the job needs up to {bytes} bytes of accumulator memory, {why}")
+        }
+        Failure::Effect(effect, failure) => of_effect(*effect, failure),
+        Failure::Permanent { shard, attempts, last } if last.code == Failure::HUB_MEMORY => {
+            format!("checking shard {id}.{shard} exceeded the hub's memory limit {attempts} times{}", quote(": ", last))
+        }
+        Failure::Permanent { shard, attempts, last } => {
+            format!("shard {id}.{shard} failed {attempts} times{}", quote(": ", last))
+        }
+        Failure::Attempts { shard, attempts, reason, last } => {
+            let last =
+                last.as_ref().map_or(String::new(), |last| quote(&format!(". Last error ({}): ", last.code), last));
+            let plural = if *attempts == 1 { "" } else { "s" };
+            match reason {
+                RequeueReason::DiskFull => {
+                    format!("shard {id}.{shard} found its agent's disk full {attempts} times{last}")
+                }
+                _ => format!(
+                    "shard {id}.{shard} has no result after {attempts} attempt{plural} (last outcome: {reason}){last}"
+                ),
+            }
+        }
+        Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
+        Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
+        Failure::TooManyRetries { count, limit } => {
+            format!("{count} shards are being retried, which exceeds the limit of {limit}")
+        }
+        Failure::Tasks { total: 1, .. } => "the task failed".into(),
+        Failure::Tasks { failed, unfinished: 0, total } => format!("{failed} of {total} tasks failed"),
+        Failure::Tasks { failed, unfinished, total } => {
+            format!("{failed} of {total} tasks failed, so `max_failures` stopped the job with {unfinished} unfinished")
+        }
+        Failure::TasksNotStarted { tried, unfinished, last } => format!(
+            "no agent could run any of the first {tried} tasks, so the job stopped with {unfinished} unfinished. \
+             Last error: {}",
+            of_task(last)
+        ),
+    }
+}
+
+fn of_credits(id: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit) -> String {
+    let why = match limit {
+        CreditLimit::Job { max, spent: Credits(0) } => format!("limits.max_credits is {max}"),
+        CreditLimit::Job { max, spent } => format!("limits.max_credits is {max} and {spent} are spent"),
+        CreditLimit::Balance { available, reserved } => {
+            format!("project {id} has only {available} available ({reserved} reserved)")
+        }
+        CreditLimit::Daily(limit) => format!("project {id} is limited to {limit} per day"),
+        CreditLimit::Today(left) => format!("project {id} may spend only {left} more today (UTC)"),
+        CreditLimit::Quota { max, reserved } => format!("the project's quota is {max} and {reserved} are reserved"),
+    };
+    match expense {
+        Expense::Job => format!("the job may cost up to {cost} credits, but {why}"),
+        Expense::NextStage => format!("the job's next stage may cost up to {cost} credits, but {why}"),
+        Expense::PlannedStages => format!("the stages planned so far may cost up to {cost} credits, but {why}"),
+        Expense::Task => format!("each running task reserves {cost} credits, the price of its time limit, but {why}"),
+    }
+}
+
+/// Says why work on the hub failed.
+pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
+    use EffectFailure::*;
+    let work = match effect {
+        EffectId::Plan { .. } => "planning",
+        EffectId::Reduce { .. } => "reduction",
+        EffectId::Check { .. } => "checking a result",
+        EffectId::List { .. } => "listing the input files",
+    };
+    match failure {
+        Reported(reported) => reported.text.clone(),
+        Memory { pointer, bytes, limit } => {
+            let (needed, limit) = (bytes.div_ceil(1 << 20), limit >> 20);
+            format!("{pointer}: {work} needs {needed} MiB of memory on the hub, which exceeds the limit of {limit} MiB")
+        }
+        TimedOut(limit) => format!("{work} timed out after {} s", limit.0 / 1000),
+        Panicked => format!("{work} failed with an internal error in the hub, possibly triggered by the job's input"),
+        Crashed => format!("{work} was started twice and never finished; the job's input may crash the hub"),
+        Overloaded => format!("{work} could not start, because too much of the project's work was waiting"),
+        JobUnreadable => format!("{work} failed, because the node cannot read the job"),
+        DependencyDeleted(id) => format!("dependency {id} was deleted as this job was submitted"),
+        TooManyInputs { dependency, limit } => {
+            format!("with those of {dependency}, the dependencies have more than {limit} output files")
+        }
+        ShardCount(count) => format!("the plan has {count} shards; a job must have between 1 and 2^32 - 1"),
+        PlanBytes(bytes) => format!("the plan is {bytes} bytes, exceeding the limit of {INLINE_BYTES_MAX}"),
+    }
+}
+
+/// Says why a task was abandoned.
+pub fn of_task(abandonment: &Abandonment) -> String {
+    match abandonment {
+        Abandonment::Reported(reported) if reported.text.trim().is_empty() => "the agent could not run it".into(),
+        Abandonment::Reported(reported) => quote("", reported),
+        Abandonment::Lost { attempt, reason } => format!("no result after attempt {attempt} ({reason})"),
+        Abandonment::Crashed => format!("it {CRASHED}"),
+    }
+}
+
+/// Returns `prefix` and the diagnostic as a single line, or nothing if it has no text.
+fn quote(prefix: &str, diagnostic: &Diagnostic) -> String {
+    let lines: Vec<&str> = diagnostic.text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    if lines.is_empty() { String::new() } else { format!("{prefix}{}", lines.join("; ")) }
+}

@@ -1,0 +1,42 @@
+//! What would let a waiting or rejected job run. `forge_api::remedy` puts it in each reader's terms.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// A step that a client, an operator or the owner of an agent can take.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Remedy {
+    /// Find out what this dependency is waiting for.
+    Explain(JobId),
+    WaitFor(JobId),
+    Resume(JobId),
+    Rerun(JobId),
+    /// Run this dependency again, and depend on the new job, with this folder.
+    ReplaceDependency(JobId, Option<String>),
+    FindJob,
+    UploadBlob,
+    AllowWait,
+    RaisePriority(JobId, u8),
+    RaiseMaxCredits(JobId, Credits),
+    ShortenTimeLimit,
+    AddCredits {
+        project: ProjectId,
+        amount: Credits,
+        has_next_stage: bool,
+    },
+    RaiseShardQuota(ProjectId, u64),
+    /// Make this change to the job's requirements, so that this many more agents meet them.
+    Relax(String, u64),
+    /// Connect an agent that passes the filter of this name, by offering this kind or these requirements.
+    AddAgent(String, Option<String>, Box<Requirements>),
+    InviteAgent,
+    ReleaseAgent,
+    Undrain(AgentId),
+    /// Start an agent that accepts this project's commands.
+    AllowCommands(ProjectId),
+    /// The same, with access to the network.
+    AllowNetwork(ProjectId),
+    AllowProvider(ProjectId, Option<ProviderId>),
+}

@@ -1,0 +1,104 @@
+//! Keeps sentences out of decisions, and CLI syntax out of what Python users and dashboard readers see.
+
+use crate::source::{tokens, words};
+use crate::tree::TREE;
+use crate::{Violation, assert_none};
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+
+/// The code whose text can reach the log or any client.
+const NEUTRAL: [&str; 14] = [
+    "log/event/src/",
+    "projections/src/",
+    "projections/adapters/src/",
+    "hub/api/src/",
+    "hub/src/budget/",
+    "hub/src/dispatcher/",
+    "hub/src/ingress/routes/",
+    "hub/src/planner/",
+    "hub/src/storage/blobs/",
+    "hub/agent/kernels/src/",
+    "hub/agent/src/executors/",
+    "hub/agent/src/runner/",
+    "hub/dashboard/src/pages/failure.rs",
+    "hub/dashboard/src/pages/explanation.rs",
+];
+/// The reference of problem codes is part of the manual.
+const MANUAL: &str = "hub/api/src/code.rs";
+const TABLE: &str = "hub/api/src/remedy.rs";
+
+fn has_cli_syntax(text: &str) -> bool {
+    let names_option = text.split(" --").skip(1).any(|rest| rest.starts_with(char::is_alphabetic));
+    names_option || ["`--", "`forge ", "forge job ", "forge agent", "forge project "].iter().any(|s| text.contains(s))
+}
+
+/// Collects the literals outside attributes, log lines and the CLI's column of the table of remedies.
+fn literals(stream: TokenStream, is_wanted: bool, found: &mut Vec<(usize, String)>) {
+    let mut before = String::new();
+    for token in stream {
+        match &token {
+            TokenTree::Group(group) if before == "#" && group.delimiter() == Delimiter::Bracket => {}
+            TokenTree::Group(_) if ["debug", "info", "warn", "error"].contains(&before.as_str()) => {}
+            TokenTree::Group(group) if before == "row" => {
+                let others = group.stream().into_iter().enumerate().filter(|(at, _)| *at != 2);
+                literals(others.map(|(_, token)| token).collect(), true, found);
+            }
+            TokenTree::Group(group) => literals(group.stream(), is_wanted || before.starts_with("retry"), found),
+            TokenTree::Literal(text) if is_wanted => found.push((text.span().start().line, text.to_string())),
+            TokenTree::Punct(punct) if punct.as_char() == '!' => continue,
+            _ => {}
+        }
+        before = if matches!(token, TokenTree::Group(_)) { String::new() } else { token.to_string() };
+    }
+}
+
+#[test]
+fn only_the_clis_column_of_the_remedies_has_cli_syntax() {
+    let mut violations = Vec::new();
+    for prefix in NEUTRAL {
+        let sources: Vec<_> = TREE.sources.iter().filter(|source| source.path.starts_with(prefix)).collect();
+        assert!(!sources.is_empty(), "{prefix} has moved");
+        for source in sources.iter().filter(|source| source.path != MANUAL && !source.path.ends_with("tests.rs")) {
+            let mut found = Vec::new();
+            literals(tokens(&source.text), source.path != TABLE, &mut found);
+            found.retain(|(_, text)| has_cli_syntax(text));
+            violations.extend(
+                found.iter().map(|(line, _)| Violation::at(&source.path, *line, format!("move this to {TABLE}"))),
+            );
+        }
+    }
+    assert_none(violations);
+}
+
+#[test]
+fn cli_syntax_is_found_in_the_other_columns() {
+    let mut found = Vec::new();
+    literals(tokens(r#"row!("pass `--a`", "forge job b", "c --d"); warn!("`--e`");"#), true, &mut found);
+    assert_eq!(found.iter().filter(|(_, text)| has_cli_syntax(text)).count(), 2, "{found:?}");
+}
+
+#[test]
+fn python_messages_name_no_cli_command() {
+    let mut violations = Vec::new();
+    for file in TREE.files.iter().filter(|file| file.path.starts_with("hub/python/forge_hub/")) {
+        // Every other part is a docstring.
+        let code = file.text.split("\"\"\"").step_by(2).flat_map(str::lines);
+        let messages = code.filter(|line| line.contains('"') && !line.contains("re.compile"));
+        violations.extend(messages.filter(|line| has_cli_syntax(line)).map(|line| Violation::of(&file.path, line)));
+    }
+    assert_none(violations);
+}
+
+#[test]
+fn decisions_have_no_text_but_a_clients_note() {
+    let readme = "log/event/README.md";
+    let rows = TREE.file(readme).expect("the format is described").text.lines();
+    let decisions = rows.filter_map(|row| row.split_once("| D |"));
+    let with_text =
+        decisions.filter(|(_, rest)| rest.split('|').next().is_some_and(|fields| fields.contains("string")));
+    let names: Vec<&str> = with_text.filter_map(|(start, _)| start.split_whitespace().last()).collect();
+    assert_eq!(names, ["job.cancelled"]);
+
+    let failures = TREE.sources.iter().find(|source| source.path == "log/event/src/failure.rs").expect("it exists");
+    // The import, a diagnostic's code and text, a note, a kind and a JSON pointer.
+    assert_eq!(words(&failures.shipped, "String").count(), 6, "give a failure values, not a message");
+}
