@@ -2,6 +2,10 @@
 
 use forge_api::event::{EventData, LogEntry};
 use forge_api::ledger::AccountBalance;
+use std::collections::BTreeSet;
+
+/// Maximum number of declared accounts that are remembered. Each job has one, and declaring one again is harmless.
+const DECLARED_MAX: usize = 65_536;
 
 /// A streaming converter. Each event that moves credits becomes one transaction.
 #[derive(Debug, Default)]
@@ -10,13 +14,15 @@ pub struct Journal {
     rest: Vec<u8>,
     /// The postings of the opening balances, until the first event supplies their date.
     opening: String,
+    /// The accounts that were declared lately, as `hledger --strict` requires.
+    declared: BTreeSet<String>,
 }
 
 impl Journal {
     /// Starts a journal for a pruned log, whose first transaction brings these balances forward.
     pub fn opening_with<'a>(balances: impl Iterator<Item = &'a AccountBalance>) -> Journal {
         let opening = balances.map(|balance| posting(&balance.account, &balance.balance)).collect();
-        Journal { rest: Vec::new(), opening }
+        Journal { opening, ..Journal::default() }
     }
 
     /// Returns the transactions for all lines that `chunk` completes.
@@ -35,7 +41,23 @@ impl Journal {
             }
             text.extend(transaction(&event));
         }
-        text.into_bytes()
+        (self.declarations(&text) + &text).into_bytes()
+    }
+
+    /// Declares the commodity and the accounts that these transactions are the first to use.
+    fn declarations(&mut self, transactions: &str) -> String {
+        let mut text = String::new();
+        let indented = transactions.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next());
+        for account in indented.filter(|word| *word != ";") {
+            if self.declared.len().is_multiple_of(DECLARED_MAX) {
+                self.declared.clear();
+                text += "commodity 1.000000 credits\n";
+            }
+            if self.declared.insert(account.into()) {
+                text += &format!("account {account}\n");
+            }
+        }
+        text
     }
 }
 
@@ -81,9 +103,10 @@ mod tests {
         let export = line(7, "job.submitted", json!({})) + &line(9, "credit.held", held);
         let mut journal = Journal::default();
         let written: Vec<u8> = export.as_bytes().chunks(50).flat_map(|chunk| journal.convert(chunk)).collect();
+        let declared = "commodity 1.000000 credits\naccount project:p4:available\naccount job:j7:escrow\n";
         let expected = "2026-12-20 * (9) credit.held | j7  ; time:09:00:01.000Z\n    project:p4:available                           \
             -2.500000 credits\n    job:j7:escrow                                   2.500000 credits\n\n";
-        assert_eq!(String::from_utf8_lossy(&written), expected);
+        assert_eq!(String::from_utf8_lossy(&written), format!("{declared}{expected}"));
 
         let paid = json!({"payout": "t11", "amount": "1.000000", "reference": "bank 4711", "entries": [
             {"account": "provider:v8:payable", "amount": "-1.000000"},
