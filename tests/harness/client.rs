@@ -1,7 +1,9 @@
-//! A REST client that exposes raw responses and can send malformed or incomplete requests.
+//! Sends single requests through [`forge_client`], including malformed and incomplete ones, and checks the responses.
 
 use crate::until::until;
 use bytes::Bytes;
+use forge_client::Config;
+use forge_local_cluster::RESPONSE_TIMEOUT;
 use futures::{Stream, StreamExt};
 use reqwest::header::{HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
@@ -23,7 +25,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// A client for one node and one API key.
 #[derive(Clone)]
 pub struct Client {
-    client: forge_local_cluster::Client,
+    client: Arc<forge_client::Client>,
     ca_pem: String,
     pub url: String,
     pub key: String,
@@ -31,10 +33,10 @@ pub struct Client {
 
 /// A response with any status.
 #[derive(Clone, Debug)]
-pub struct Response(forge_local_cluster::Response);
+pub struct Response(forge_client::Response);
 
 impl Deref for Response {
-    type Target = forge_local_cluster::Response;
+    type Target = forge_client::Response;
 
     fn deref(&self) -> &Self::Target {
         &self.0
@@ -51,15 +53,14 @@ pub(crate) fn install_crypto_provider() {
 impl Client {
     /// Creates a client that trusts only the cluster's CA.
     pub fn new(url: &str, ca_pem: &str, key: &str) -> Client {
-        install_crypto_provider();
-        let client =
-            forge_local_cluster::Client::new(vec![url.to_owned()], ca_pem, key).expect("a valid client configuration");
+        let config = Config { nodes: vec![url.into()], ca_pem: Some(ca_pem.into()), ..Config::default() };
+        let client = Arc::new(forge_client::Client::new(config).expect("a valid client configuration"));
         Client { client, ca_pem: ca_pem.to_owned(), url: url.to_owned(), key: key.to_owned() }
     }
 
     /// Returns a client for the same node with a different key.
     pub fn with_key(&self, key: &str) -> Client {
-        Client { client: self.client.with_key(key), key: key.to_owned(), ..self.clone() }
+        Client { key: key.to_owned(), ..self.clone() }
     }
 
     pub async fn get(&self, path: &str) -> Response {
@@ -105,7 +106,7 @@ impl Client {
         headers: &[(&str, &str)],
         body: Option<Vec<u8>>,
     ) -> Result<Response, reqwest::Error> {
-        forge_local_cluster::Client::send(self.request(method, path, headers, body)).await.map(Response)
+        forge_client::Response::read(self.request(method, path, headers, body).send().await?).await.map(Response)
     }
 
     /// Sends a request without an API key and does not follow redirects.
@@ -229,7 +230,10 @@ impl Client {
         headers: &[(&str, &str)],
         body: Option<Vec<u8>>,
     ) -> reqwest::RequestBuilder {
-        let mut request = self.client.request(method, path);
+        let mut request = self.client.raw_request(&self.url, method, path).timeout(RESPONSE_TIMEOUT);
+        if !self.key.is_empty() {
+            request = request.bearer_auth(&self.key);
+        }
         for (name, value) in headers {
             let name = HeaderName::from_bytes(name.as_bytes()).expect("valid header name");
             request = request.header(name, HeaderValue::from_str(value).expect("valid header value"));

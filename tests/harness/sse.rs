@@ -1,31 +1,12 @@
-//! A client for server-sent events.
+//! One connection for server-sent events, which does not resume by itself.
 
 use crate::client::Client;
-use futures::StreamExt;
-use futures::stream::BoxStream;
+use forge_client::{Error, Frame};
+use futures::{StreamExt, TryStreamExt};
 use reqwest::Method;
-use serde_json::Value;
-
-/// One event of a stream.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct Frame {
-    /// The log index, if this is a log event.
-    pub id: Option<u64>,
-    pub event: String,
-    pub data: String,
-}
-
-impl Frame {
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.data).expect("an event's data is JSON")
-    }
-}
 
 /// An open stream.
-pub struct EventStream {
-    bytes: BoxStream<'static, reqwest::Result<bytes::Bytes>>,
-    unread: String,
-}
+pub struct EventStream(forge_client::EventStream);
 
 impl EventStream {
     /// Opens a stream.
@@ -44,22 +25,13 @@ impl EventStream {
         }
         let kind = response.headers().get("content-type").and_then(|v| v.to_str().ok());
         assert!(kind.is_some_and(|k| k.starts_with("text/event-stream")));
-        Some(EventStream { bytes: response.bytes_stream().boxed(), unread: String::new() })
+        let chunks = response.bytes_stream().map_err(|error| Error::ConnectionLost(error.to_string()));
+        Some(EventStream(forge_client::EventStream::new(chunks.boxed())))
     }
 
     /// Returns the next frame, skipping comments, or `None` when the stream closes or fails.
     pub async fn next(&mut self) -> Option<Frame> {
-        loop {
-            if let Some(end) = self.unread.find("\n\n") {
-                let block: String = self.unread.drain(..end + 2).collect();
-                match frame(&block) {
-                    Some(frame) => return Some(frame),
-                    None => continue,
-                }
-            }
-            let bytes = self.bytes.next().await?.ok()?;
-            self.unread.push_str(std::str::from_utf8(&bytes).expect("a stream of events is UTF-8"));
-        }
+        self.0.next().await.ok()?
     }
 
     /// Collects frames up to, but not including, the next one named `event`.
@@ -73,17 +45,4 @@ impl EventStream {
         }
         panic!("the stream ended before `{event}`: {frames:?}");
     }
-}
-
-fn frame(block: &str) -> Option<Frame> {
-    let mut frame = Frame::default();
-    for line in block.lines() {
-        match line.split_once(':').map(|(name, value)| (name, value.trim_start())) {
-            Some(("id", id)) => frame.id = id.parse().ok(),
-            Some(("event", event)) => event.clone_into(&mut frame.event),
-            Some(("data", data)) => frame.data.push_str(data),
-            _ => {}
-        }
-    }
-    (!frame.data.is_empty() || !frame.event.is_empty()).then_some(frame)
 }

@@ -1,6 +1,6 @@
 //! Lifecycle of the nodes and agents of a local cluster.
 
-use crate::{Client, Process, Program, WAIT, wait_until};
+use crate::{Process, Program, WAIT, wait_until};
 use anyhow::{Context, Result, anyhow};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::cluster::{Cluster, MemberRole, MemberState};
@@ -8,13 +8,14 @@ use forge_api::ledger::Transfer;
 use forge_api::page::Page;
 use forge_api::project::Project;
 use forge_api::requests::{CreditsRequest, EnrolmentRequest, InviteRequest, ProviderRequest};
+use forge_client::{Client, Request};
 use forge_hub::node::config::Listen;
 use forge_hub::node::init::{self, Settings};
-use reqwest::Method;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Maximum replication lag, in Raft entries, at which a member counts as caught up.
 const LAG_MAX: u64 = 200;
@@ -24,7 +25,7 @@ const LAG_MAX: u64 = 200;
 /// # Examples
 ///
 /// ```no_run
-/// use forge_local_cluster::{LocalCluster, Program, WAIT};
+/// use forge_local_cluster::{LocalCluster, Program, WAIT, wait_for_success};
 /// use serde_json::json;
 ///
 /// # async fn example() -> anyhow::Result<()> {
@@ -36,7 +37,7 @@ const LAG_MAX: u64 = 200;
 /// let client = cluster.client()?;
 /// let job = client.submit(json!({"kind": "null", "spec": {"shards": 100}})).await?;
 /// cluster.kill_node(&cluster.leader().await?).await?;
-/// client.wait_for_success(&job, WAIT).await?;
+/// wait_for_success(&client, &job, WAIT).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -139,12 +140,12 @@ impl LocalCluster {
         let client = self.client()?;
         let project = self.default_project().await?;
         let request = CreditsRequest { amount: amount.into(), reference: Some("local cluster".into()) };
-        let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
+        let _: Transfer = client.post(&format!("/v1/projects/{project}/credits"), &request).await?;
         Ok(project)
     }
 
     async fn default_project(&self) -> Result<String> {
-        let projects: Page<Project> = self.client()?.get_as("/v1/projects").await?;
+        let projects: Page<Project> = self.client()?.get("/v1/projects").await?;
         Ok(projects.data.into_iter().next().context("the cluster has no projects")?.id)
     }
 
@@ -200,7 +201,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the node cannot join or start.
     pub async fn add_node(&mut self) -> Result<String> {
-        let invite: NodeInvite = self.client()?.post_as("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
+        let invite: NodeInvite = self.client()?.post("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
         let node = self.create_node(&invite.token.context("the hub returned no token")?).await?;
         self.start_node(&node).await?;
         self.wait_for_voter(&node).await?;
@@ -226,8 +227,7 @@ impl LocalCluster {
     pub async fn wait_for_voter(&self, node: &str) -> Result<()> {
         wait_until(&format!("{node} has caught up"), async || {
             let leader = self.leader().await.ok()?;
-            let request = self.client_of(&leader).ok()?.request(Method::GET, "/v1/cluster");
-            let cluster: Cluster = serde_json::from_slice(&Client::send(request).await.ok()?.bytes).ok()?;
+            let cluster = self.status(&leader, "/v1/cluster").await?;
             let member = cluster.members.iter().find(|member| member.id == node)?;
             let is_caught_up = member.lag.unwrap_or(0) < LAG_MAX;
             let is_promoted = member.role != MemberRole::Learner && !cluster.changing;
@@ -244,9 +244,7 @@ impl LocalCluster {
         wait_until("the cluster has a leader", async || {
             let running = self.running_nodes();
             for node in &running {
-                let request = self.client_of(node).ok()?.request(Method::GET, "/v1/cluster?consistency=local");
-                let Ok(response) = Client::send(request).await else { continue };
-                let Ok(cluster) = serde_json::from_slice::<Cluster>(&response.bytes) else { continue };
+                let Some(cluster) = self.status(node, "/v1/cluster?consistency=local").await else { continue };
                 if let Some(leader) = cluster.leader.filter(|leader| running.contains(leader)) {
                     return Some(leader);
                 }
@@ -254,6 +252,11 @@ impl LocalCluster {
             None
         })
         .await
+    }
+
+    /// Asks one node for the cluster's status, without retrying.
+    async fn status(&self, node: &str, path: &str) -> Option<Cluster> {
+        self.client_of(node).ok()?.json(Request { retry_for: Duration::ZERO, ..Request::get(path) }).await.ok()
     }
 
     /// Returns an admin client for all running nodes.
@@ -264,7 +267,7 @@ impl LocalCluster {
         let running = self.nodes.values().filter(|n| n.process.is_some());
         let urls: Vec<String> = running.map(|n| n.url.clone()).collect();
         anyhow::ensure!(!urls.is_empty(), "no node is running");
-        Client::new(urls, &self.ca_pem, &self.admin_key)
+        crate::client(urls, &self.ca_pem, &self.admin_key)
     }
 
     /// Returns an admin client for one node.
@@ -272,7 +275,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the node is unknown.
     pub fn client_of(&self, node: &str) -> Result<Client> {
-        Client::new(vec![self.node(node)?.url.clone()], &self.ca_pem, &self.admin_key)
+        crate::client(vec![self.node(node)?.url.clone()], &self.ca_pem, &self.admin_key)
     }
 
     /// Creates a provider and returns its ID.
@@ -280,7 +283,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the hub rejects the request.
     pub async fn create_provider(&self) -> Result<String> {
-        Ok(self.client()?.post_as::<Provider>("/v1/providers", &ProviderRequest { name: "local".into() }).await?.id)
+        Ok(self.client()?.post::<Provider>("/v1/providers", &ProviderRequest { name: "local".into() }).await?.id)
     }
 
     /// Creates a one-time enrolment token for an agent.
@@ -294,7 +297,7 @@ impl LocalCluster {
             anchor: Some(is_anchor),
             ..Default::default()
         };
-        let enrolment: Enrolment = self.client()?.post_as("/v1/agents/enrolments", &request).await?;
+        let enrolment: Enrolment = self.client()?.post("/v1/agents/enrolments", &request).await?;
         enrolment.token.context("the hub returned no token")
     }
 

@@ -2,22 +2,26 @@
 //!
 //! Used by `forge demo`, the benchmarks and the black-box tests.
 
-mod client;
 mod cluster;
 mod lossy_proxy;
 mod process;
 
-pub use client::{Client, Response};
 pub use cluster::{AgentOptions, LocalCluster, LocalNode};
 pub use lossy_proxy::{Counts, LossyProxy};
 pub use process::{Process, Program};
 
 use anyhow::{Result, bail};
+use forge_api::job::{Job, JobState};
+use forge_client::{Client, Config, Timeouts};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout for a process to start or a cluster to settle. Generous enough for a loaded two-core machine.
 pub const WAIT: Duration = Duration::from_secs(180);
+/// Duration of one long poll for a job.
+const LONG_POLL: Duration = Duration::from_secs(20);
+/// Timeout for one response. Exporting a large log can take minutes.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `probe` until it returns a value.
@@ -31,6 +35,33 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>
             Ok(Some(found)) => return Ok(found),
             Ok(None) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             _ => bail!("timed out after {} s waiting for: {what}", WAIT.as_secs()),
+        }
+    }
+}
+
+/// Returns a client for nodes on this machine. It never hedges, because a slow node means that all of them are busy.
+///
+/// # Errors
+/// Fails if there is no node, or `ca_pem` is malformed. It may be empty for plain HTTP.
+pub fn client(nodes: Vec<String>, ca_pem: &str, key: &str) -> Result<Client> {
+    let timeouts = Timeouts { attempt: RESPONSE_TIMEOUT, hedge_after: RESPONSE_TIMEOUT, unreachable: WAIT };
+    let (ca_pem, key) = (Some(ca_pem.into()), Some(key.into()));
+    Ok(Client::new(Config { nodes, ca_pem, key, timeouts, ..Config::default() })?)
+}
+
+/// Waits for a job to succeed.
+///
+/// # Errors
+/// Fails if the job fails, is cancelled, or does not finish within `limit`.
+pub async fn wait_for_success(client: &Client, job: &str, limit: Duration) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let Job { state, error, .. } = client.poll_job(job, LONG_POLL).await?.into_inner();
+        match state {
+            JobState::Succeeded => return Ok(()),
+            JobState::Failed | JobState::Cancelled => bail!("{job} {state}: {error:?}"),
+            _ if started.elapsed() > limit => bail!("{job} is still {state} after {limit:?}"),
+            _ => {}
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::dispatch::verified;
 use crate::report::{Common, rate, rounded};
 use crate::{machine, number};
 use anyhow::{Result, bail};
-use forge_local_cluster::Client;
+use forge_client::Client;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ async fn agents_without_result(client: &Client) -> Result<usize> {
     let mut next: Option<String> = None;
     loop {
         let token = next.map(|t| format!("&page_token={t}")).unwrap_or_default();
-        let page = client.get(&format!("/v1/agents?limit={PAGE}{token}")).await?;
+        let page = client.get::<Value>(&format!("/v1/agents?limit={PAGE}{token}")).await?;
         let agents = page["data"].as_array().cloned().unwrap_or_default();
         idle += agents.iter().filter(|a| a["accepted"].as_u64().unwrap_or(0) == 0).count();
         next = page["next_page_token"].as_str().map(str::to_owned);

@@ -2,11 +2,11 @@
 
 use crate::{agent_processes, machine};
 use anyhow::{Context, Result, anyhow};
+use forge_client::{Client, Request};
 use forge_event::{KeyId, NodeId, ProjectId};
 use forge_hub::node::config::NodeFile;
-use forge_local_cluster::{Client, LocalCluster, Process, Program};
+use forge_local_cluster::{LocalCluster, Process, Program, wait_for_success};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -144,7 +144,7 @@ impl BenchCluster {
     /// Fails if the node does not respond.
     pub async fn metrics(&self, node: &str) -> Result<String> {
         let client = self.nodes.client_of(node)?;
-        let response = client.retry(|| client.request(Method::GET, "/metrics")).await?;
+        let response = client.send(Request::get("/metrics")).await?;
         Ok(String::from_utf8_lossy(&response.bytes).into_owned())
     }
 
@@ -193,7 +193,7 @@ impl BenchCluster {
     pub async fn run_job(&self, request: Value) -> Result<Duration> {
         let started = Instant::now();
         let job = self.client.submit(request).await?;
-        self.client.wait_for_success(&job, JOB_WAIT).await?;
+        wait_for_success(&self.client, &job, JOB_WAIT).await?;
         Ok(started.elapsed())
     }
 
@@ -202,7 +202,7 @@ impl BenchCluster {
     /// # Errors
     /// Fails if the hub rejects the job.
     pub async fn submit_null_job(&self, shards: u64, sleep_us: u64, result_bytes: u64) -> Result<String> {
-        self.client.submit(null_job(shards, sleep_us, result_bytes)).await
+        Ok(self.client.submit(null_job(shards, sleep_us, result_bytes)).await?)
     }
 }
 

@@ -6,9 +6,9 @@ use crate::forward_links::{CreditFacts, ForwardLinks};
 use crate::number;
 use crate::report::{Common, rounded};
 use anyhow::{Context, Result, anyhow, bail};
+use forge_client::Client;
 use forge_event::archive::Reader;
 use forge_event::{Event, KeyId, LostReason, NodeId, ProjectId};
-use forge_local_cluster::Client;
 use forge_projections::Command;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -104,7 +104,7 @@ pub async fn run(options: &Failover, dir: &Path) -> Result<Value> {
 async fn wait_for_agents(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
-        let page = client.get("/v1/agents").await?;
+        let page = client.get::<Value>("/v1/agents").await?;
         let agents = page["data"].as_array().cloned().unwrap_or_default();
         let live = agents.iter().filter(|a| matches!(a["state"].as_str(), Some("ready" | "busy"))).count();
         if live == AGENTS {

@@ -53,7 +53,7 @@ pub async fn run(options: &Growth, dir: &Path) -> Result<Value> {
     let small = grow(&mut cluster, options.from, options.from).await?;
     let large = grow(&mut cluster, added, options.to).await?;
     let bytes_per_job = (large.rss_anon_kib - small.rss_anon_kib) * 1024.0 / added as f64;
-    let events = cluster.client.get("/v1/cluster").await?["committed"].as_u64().unwrap_or(0);
+    let events = cluster.client.get::<Value>("/v1/cluster").await?["committed"].as_u64().unwrap_or(0);
     let common = Common { nodes: 1, processes: 2, events, seconds: started.elapsed().as_secs_f64(), ..before };
     let own = json!({"bench": "growth", "rss_anon_bytes_per_job": rounded(bytes_per_job), "from": small, "to": large});
     if added >= JUDGED_JOBS_MIN && bytes_per_job >= BYTES_PER_JOB_MAX {
@@ -93,13 +93,13 @@ async fn start(cluster: &mut BenchCluster) -> Result<f64> {
     let started = Instant::now();
     cluster.nodes.start_node(NODE).await?;
     cluster.client = cluster.nodes.client()?;
-    cluster.client.get("/v1/cluster/retention").await?;
+    cluster.client.get::<Value>("/v1/cluster/retention").await?;
     Ok(started.elapsed().as_secs_f64() * 1000.0)
 }
 
 async fn timed(cluster: &BenchCluster, path: &str) -> Result<(f64, Value)> {
     let started = Instant::now();
-    let body = cluster.client.get(path).await?;
+    let body = cluster.client.get::<Value>(path).await?;
     Ok((started.elapsed().as_secs_f64() * 1000.0, body))
 }
 
@@ -107,7 +107,7 @@ async fn timed(cluster: &BenchCluster, path: &str) -> Result<(f64, Value)> {
 async fn wait_until_archived(cluster: &BenchCluster) -> Result<()> {
     let started = Instant::now();
     loop {
-        let status = cluster.client.get("/v1/cluster").await?;
+        let status = cluster.client.get::<Value>("/v1/cluster").await?;
         let [committed, archived] =
             [&status["committed"], &status["members"][0]["archived_index"]].map(|index| index.as_u64().unwrap_or(0));
         // Purging the Raft log follows shortly after archiving.

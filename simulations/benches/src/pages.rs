@@ -5,14 +5,14 @@ use crate::dispatch::verified;
 use crate::report::{Common, rounded};
 use crate::{machine, number};
 use anyhow::{Context, Result, anyhow, bail};
-use forge_local_cluster::Client;
+use forge_client::{Client, Request};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use reqwest::Certificate;
 use reqwest::header::{COOKIE, LOCATION, SET_COOKIE};
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Method};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -98,7 +98,8 @@ async fn run_jobs(cluster: &BenchCluster, count: usize) -> Result<Vec<u64>> {
     let submitted = stream::iter(0..count).map(|_| cluster.submit_null_job(1, 0, 0)).buffer_unordered(SUBMISSIONS);
     let ids: Vec<String> = submitted.try_collect().await?;
     let started = Instant::now();
-    while cluster.client.get("/v1/jobs/summary").await?["by_state"]["succeeded"].as_u64() < Some(count as u64) {
+    while cluster.client.get::<Value>("/v1/jobs/summary").await?["by_state"]["succeeded"].as_u64() < Some(count as u64)
+    {
         if started.elapsed() > JOBS_WAIT {
             bail!("timed out waiting for the jobs to finish");
         }
@@ -114,7 +115,7 @@ async fn list(client: &Client) -> Result<Duration> {
     let (mut took, mut token) = (Duration::ZERO, String::new());
     for _ in 0..LIST_PAGES {
         let (sent, path) = (Instant::now(), format!("/v1/jobs?limit=500{token}"));
-        let page = client.retry(|| client.request(Method::GET, &path)).await?;
+        let page = client.send(Request::get(&path)).await?;
         took += sent.elapsed();
         let page: Value = serde_json::from_slice(&page.bytes)?;
         let Some(next) = page["next_page_token"].as_str() else { break };
@@ -128,14 +129,14 @@ async fn list(client: &Client) -> Result<Duration> {
 async fn past(cluster: &BenchCluster, jobs: &[u64], queries: usize) -> Result<Value> {
     let (client, pid) = (&cluster.client, cluster.pid("n1")?);
     let rss_before = machine::rss_kib(pid)?;
-    let end = client.get("/v1/jobs?limit=1").await?["as_of_index"].as_u64().context("missing as_of_index")?;
+    let end = client.get::<Value>("/v1/jobs?limit=1").await?["as_of_index"].as_u64().context("missing as_of_index")?;
     let (mut random, mut times) = (StdRng::seed_from_u64(1), Histogram::<u64>::new(3)?);
     for number in 0..queries {
         let at = random.random_range(jobs[0]..=end);
         let job = jobs[random.random_range(0..jobs.partition_point(|job| *job <= at))];
         let query = QUERIES[number % QUERIES.len()].replace("{job}", &format!("j{job}"));
         let (path, sent) = (format!("{query}at={at}"), Instant::now());
-        client.retry(|| client.request(Method::GET, &path)).await.with_context(|| path.clone())?;
+        client.send(Request::get(&path)).await.with_context(|| path.clone())?;
         times.record(sent.elapsed().as_micros() as u64)?;
     }
     let snapshots = cluster.nodes.node("n1")?.directory.join("log/snapshots");
@@ -168,7 +169,7 @@ async fn dashboards(cluster: &BenchCluster, browser: &Browser, count: usize) -> 
         closed = futures::future::try_join_all(open) => return Err(closed.err().context("the dashboards were closed")?),
         with = cores() => with?,
     };
-    cluster.client.post(&format!("/v1/jobs/{job}/cancel"), json!({})).await?;
+    cluster.client.post::<Value>(&format!("/v1/jobs/{job}/cancel"), &json!({})).await?;
     Ok(with - without)
 }
 

@@ -110,7 +110,7 @@ async fn dispatch(dir: &Path, shards: Option<u64>) -> Result<(Vec<u8>, LogSource
     cluster.join_agents().await?;
     loop {
         cluster.run_null_job(shards.unwrap_or(JOB_SHARDS), 0, 0).await?;
-        let status = cluster.client.get("/v1/cluster").await?;
+        let status = cluster.client.get::<Value>("/v1/cluster").await?;
         if shards.is_some() || status["committed"].as_u64().is_some_and(|events| events >= EVENTS_MIN) {
             break;
         }

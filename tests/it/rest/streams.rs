@@ -23,7 +23,7 @@ async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     assert_eq!(frames[0].event, "job.submitted");
     assert!(frames.iter().any(|f| f.event == "job.succeeded"), "the stream ended without job.succeeded: {frames:?}");
     for frame in &frames {
-        let event = frame.json();
+        let event = frame.json::<Value>().expect("JSON data");
         assert_eq!(event["type"], format!("hub.forge.{}.v1", frame.event));
         assert_eq!(event["id"], frame.id.map(|i| i.to_string()).unwrap_or_default());
         assert_eq!(
@@ -147,7 +147,7 @@ async fn streams_deliver_every_event_once_across_failovers() {
     }
     for mut reader in readers {
         reader.read(&nodes[0], |frame| frame.id.is_some_and(|id| format!("p{id}") == end)).await;
-        let seen: Vec<Value> = reader.0.iter().map(Frame::json).collect();
+        let seen: Vec<Value> = reader.0.iter().map(|frame| frame.json().expect("JSON data")).collect();
         let at = seen.iter().zip(&all).take_while(|(seen, event)| seen == event).count();
         assert_eq!(seen.get(at), None, "expected {:?}", all.get(at));
     }
@@ -161,7 +161,7 @@ async fn cluster_stream_shows_auditors_all_projects() {
     let project = cluster.project("seen").await;
     let frame = loop {
         let frame = live.next().await.expect("the stream is open");
-        if frame.event == "project.created" && frame.json()["data"]["name"] == "seen" {
+        if frame.event == "project.created" && frame.json::<Value>().expect("JSON data")["data"]["name"] == "seen" {
             break frame;
         }
     };

@@ -1,7 +1,5 @@
 //! `forge agents …`
 
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, NONE, column, field, join, wide, with_symbol};
@@ -13,6 +11,7 @@ use forge_api::readable::{counted, credits, slowdown};
 use forge_api::requests::{EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
+use forge_client::{Body, Request, path};
 use forge_event::VerificationSetting;
 use std::collections::BTreeMap;
 

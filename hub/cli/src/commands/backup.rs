@@ -163,10 +163,9 @@ async fn take(
     let mut gone_before = BTreeSet::new();
     for _ in 0..ROUNDS_MAX {
         let mut receiver = folder.receive()?;
-        let mut chunks = session.client.stream(path, "*/*", None, IDLE_TIMEOUT).await?;
+        let mut chunks = session.client.stream(path, &[], IDLE_TIMEOUT).await?;
         while let Some(chunk) = chunks.next().await {
-            let lost = |cause| Failure::new(UNAVAILABLE, "connection-lost", format!("connection lost: {cause}"));
-            receiver.push(&chunk.map_err(lost)?)?;
+            receiver.push(&chunk?)?;
         }
         let backup = folder.check(receiver)?;
         let gone = download(session, &backup, downloads).await?;
@@ -188,7 +187,12 @@ async fn download(session: &Session, backup: &Backup, done: &mut Downloads) -> R
         let file = backup.object_path(&digest);
         let dir = file.parent().unwrap_or(&file);
         std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-        match session.client.download(&format!("/v1/backup/objects/{digest}"), &digest, &file).await {
+        match session
+            .client
+            .download(&format!("/v1/backup/objects/{digest}"), &digest, &file)
+            .await
+            .map_err(Failure::from)
+        {
             Err(failure) if failure.code() == Code::NotFound.name() => Ok((digest, None)),
             downloaded => downloaded.map(|bytes| (digest, Some(bytes))),
         }

@@ -1,9 +1,6 @@
 //! `forge blob …`
 
 use super::deletion;
-use crate::session::blob::upload;
-use crate::session::blob_transfer::BlobStat;
-use crate::session::client::path;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, column, field, join, wide};
@@ -11,6 +8,7 @@ use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::blob::Blob as ListedBlob;
 use forge_api::readable::{self, counted};
+use forge_client::{BlobStat, path};
 use forge_event::Digest;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -90,7 +88,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let format = session.global.output;
     match verb {
         Verb::Put { file } => {
-            let (digest, bytes) = upload(session, &file).await?;
+            let (digest, bytes) = session.client.upload(&file).await?;
             match format.is_json() {
                 true => output::json(&Blob { digest, bytes }),
                 false => output::out(&format!("{digest}\n")),

@@ -1,9 +1,7 @@
 //! `forge cluster …`
 
 use crate::session::Session;
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
 use crate::terminal::prompt::confirm;
 use clap::Subcommand;
@@ -13,6 +11,7 @@ use forge_api::cluster::{Cluster, Leadership, Member, MemberRole, NodeRemoval};
 use forge_api::readable::{bytes, counted};
 use forge_api::requests::{InviteRequest, TransferRequest};
 use forge_api::retention::{Retention, RetentionRequest};
+use forge_client::{Body, Request, path};
 use forge_protocol::token::Token;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -141,7 +140,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
 async fn status(session: &Session, local: bool) -> CommandResult {
     let local_view = || Request::get("/v1/cluster?consistency=local");
     let request = if local { local_view() } else { Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster") } };
-    let cluster: Body<Cluster> = match session.client.json(request).await {
+    let cluster: Body<Cluster> = match session.client.json(request).await.map_err(Failure::from) {
         // This is when the user most needs to see which nodes are down.
         Err(failure) if failure.code() == Code::NoLeader.name() => {
             let cluster: Body<Cluster> = session.client.json(local_view()).await?;

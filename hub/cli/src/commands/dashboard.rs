@@ -1,11 +1,11 @@
 //! `forge dashboard`: opens the dashboard in a browser, already logged in.
 
-use crate::session::client::{Request, path};
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output;
 use clap::Args;
 use forge_api::project::LoginLink;
+use forge_client::{Request, path};
 use forge_event::AgentId;
 use serde_json::json;
 use std::ffi::OsString;

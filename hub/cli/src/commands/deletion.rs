@@ -1,8 +1,6 @@
 //! `forge job delete`, `forge project delete` and `forge project retention`.
 
 use crate::jobs::sweep;
-use crate::session::body::Body;
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::submission::input_files;
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, NOT_FOUND};
@@ -12,6 +10,7 @@ use forge_api::job::Job;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::{bytes, counted, credits};
 use forge_api::retention::{ProjectRetention, ProjectRetentionRequest};
+use forge_client::{Body, Request};
 use serde::Serialize;
 use std::collections::BTreeSet;
 

@@ -1,10 +1,10 @@
 //! Downloads an export of the log.
 
 use crate::session::Session;
-use crate::session::client::path;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use anyhow::Context as _;
+use forge_client::path;
 use futures::StreamExt;
 use std::io::Write;
 use std::path::Path;
@@ -23,10 +23,10 @@ pub(super) async fn export(
 ) -> Result<(), Failure> {
     let number = |n: Option<u64>| n.map(|n| n.to_string());
     let path = path("/v1/log/export", &[("from", number(from)), ("to", number(to)), ("format", Some(format.into()))]);
-    let mut stream = session.client.stream(&path, "*/*", None, IDLE_TIMEOUT).await?;
+    let mut stream = session.client.stream(&path, &[], IDLE_TIMEOUT).await?;
     if file.as_os_str() == "-" {
         while let Some(chunk) = stream.next().await {
-            output::raw(&convert(&chunk.map_err(interrupted)?));
+            output::raw(&convert(&chunk?));
         }
         return Ok(());
     }
@@ -37,7 +37,7 @@ pub(super) async fn export(
             std::fs::File::create(&partial).with_context(|| format!("creating {}", partial.display()))?,
         );
         while let Some(chunk) = stream.next().await {
-            out.write_all(&convert(&chunk.map_err(interrupted)?)).context("writing the export")?;
+            out.write_all(&convert(&chunk?)).context("writing the export")?;
         }
         out.into_inner().context("writing the export")?.sync_all().context("writing the export")?;
         std::fs::rename(&partial, file).with_context(|| format!("renaming the export to {}", file.display()))?;
@@ -48,12 +48,4 @@ pub(super) async fn export(
         let _ = std::fs::remove_file(&partial);
     }
     written
-}
-
-fn interrupted(cause: String) -> Failure {
-    Failure::new(
-        crate::terminal::fail::UNAVAILABLE,
-        "connection-lost",
-        format!("connection lost during the export: {cause}"),
-    )
 }

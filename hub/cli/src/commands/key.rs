@@ -1,6 +1,5 @@
 //! `forge key …`
 
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, field, with_symbol};
@@ -8,6 +7,7 @@ use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::project::{Key, NewKey};
 use forge_api::requests::KeyRequest;
+use forge_client::Request;
 
 #[derive(Subcommand)]
 pub enum Verb {

@@ -2,14 +2,13 @@
 
 use super::export::export;
 use super::journal::Journal;
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
+use forge_client::{Body, Request, path};
 use std::path::PathBuf;
 
 #[derive(Subcommand)]

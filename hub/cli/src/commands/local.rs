@@ -5,8 +5,7 @@ use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
 use crate::local::{agent, demo, signal};
-use crate::session::body::{self, Body};
-use crate::session::client::{Client, Request};
+use crate::session::Session;
 use crate::session::contexts::{Context, Contexts};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, OTHER, UNAVAILABLE};
 use crate::terminal::logging::init_logging;
@@ -14,6 +13,7 @@ use crate::terminal::output::{self, Column, column, field};
 use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
 use forge_api::agent::AgentStatus;
+use forge_client::{Body, Request, parse_json};
 use forge_event::Gpus;
 use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX};
 use forge_hub::cluster::join::JoinError;
@@ -266,7 +266,7 @@ async fn is_taken(contexts: &Contexts, name: &str) -> bool {
     if context.key.as_ref().is_some_and(|key| !key.starts_with("fk_dev_")) {
         return true;
     }
-    let Ok(client) = Client::new(name.into(), context.clone(), &Global::default()) else { return false };
+    let Ok(Session { client, .. }) = Session::new(context, Global::default()) else { return false };
     client.set_timeout(Some(DEV_TIMEOUT));
     client.send(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
 }
@@ -395,7 +395,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
         }
         AgentVerb::Status { data } => {
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
-            output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
+            output::object(global.output, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
         AgentVerb::Run {

@@ -26,9 +26,8 @@ use crate::arguments::global::Global;
 use crate::jobs::explain;
 use crate::local::{offline, serve};
 use crate::session::Session;
-use crate::session::client::Client;
 use crate::session::contexts::{self, Contexts};
-use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER};
+use crate::terminal::fail::{AUTH, CommandResult, Failure, INTERRUPTED, OTHER, UNREACHABLE};
 use crate::terminal::output;
 use args::{Cli, Command};
 use clap::CommandFactory;
@@ -77,15 +76,20 @@ pub fn run(cli: Cli) -> CommandResult {
 
 async fn run_with_client(global: Global, command: Command) -> CommandResult {
     let (name, context) = contexts::resolve(&global)?;
-    let client = Client::new(name.clone(), context, &global)?;
-    let session = Session { client, global };
+    let session = Session::new(&context, global)?;
     let done = run_command(&session, command).await;
     // URLs given on the command line may belong to a different cluster than the context.
     if session.global.url.is_empty() {
         // Best effort: a read-only configuration must not fail the command.
         let _ = Contexts::save_nodes(&name, session.client.discovered());
     }
-    done
+    done.map_err(|failure| match failure.exit {
+        AUTH if context.key.is_none() => {
+            failure.with_fix("no API key is configured; pass `--key`, set FORGE_KEY, or run `forge context add`")
+        }
+        _ if failure.code() == UNREACHABLE => failure.with_context(&format!("context \"{name}\"")),
+        _ => failure,
+    })
 }
 
 async fn run_command(session: &Session, command: Command) -> CommandResult {

@@ -1,6 +1,5 @@
 //! `forge project …`
 
-use crate::session::client::{Client, Request};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide};
@@ -10,6 +9,7 @@ use forge_api::ledger::Transfer;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::bytes;
 use forge_api::requests::{CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
+use forge_client::{Client, Request};
 use reqwest::Method;
 use serde::Serialize;
 

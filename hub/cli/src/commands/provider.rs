@@ -1,6 +1,5 @@
 //! `forge provider …`
 
-use crate::session::client::{Request, path};
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{Column, field, wide, with_symbol};
@@ -8,6 +7,7 @@ use clap::Subcommand;
 use forge_api::agent::Provider;
 use forge_api::ledger::Payout;
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ProviderRequest, ReasonRequest};
+use forge_client::{Request, path};
 
 #[derive(Subcommand)]
 pub enum Verb {

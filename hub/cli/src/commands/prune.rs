@@ -3,14 +3,13 @@
 use crate::arguments::time::time;
 use crate::local::offline;
 use crate::session::Session;
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
 use crate::terminal::fail::{CommandResult, Failure, UNAVAILABLE, VERIFICATION};
 use crate::terminal::output;
 use crate::terminal::prompt::confirm;
 use anyhow::Context as _;
 use forge_api::cluster::{Prunable, Pruning, Version};
 use forge_api::readable::{bytes, counted};
+use forge_client::{Body, Request, path};
 use forge_event::{Digest, Timestamp};
 use serde_json::json;
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 use super::job_output::{self, Diagnosis};
 use super::{explain, tasks};
 use crate::session::Session;
-use crate::session::body::Body;
 use forge_api::job::Job;
+use forge_client::Body;
 
 /// Asks the hub for what the job itself does not say. If that fails, the job's own error still stands.
 pub async fn of(session: &Session, job: &Job) -> Diagnosis {

@@ -1,12 +1,12 @@
 //! `forge explain`: why a job, shard or agent is in its current state.
 
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{Column, column, field, join, wide};
 use forge_api::explain::{Explanation, Reason};
 use forge_api::job::Job;
 use forge_api::remedy::Suggestion;
+use forge_client::Request;
 use forge_event::AgentId;
 
 const COLUMNS: &[Column<Explanation>] = &[

@@ -4,7 +4,6 @@ use super::command_output;
 use crate::arguments::time::now;
 use crate::arguments::{flags, spec_arguments};
 use crate::session::Session;
-use crate::session::body::Body;
 use crate::terminal::output::{self, Column, Format, NONE, column, field, join, text, wide, with_symbol};
 use forge_api::csv;
 use forge_api::job::{Job, JobResult, JobState};
@@ -12,6 +11,7 @@ use forge_api::page::Page;
 use forge_api::readable::{about, ago, counted, credits, grouped, span};
 use forge_api::submit::limit_fields;
 use forge_api::text::time;
+use forge_client::Body;
 use forge_event::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
@@ -48,7 +48,7 @@ struct View {
 
 impl View {
     fn new(session: &Session, job: &Body<Job>) -> View {
-        View { job: job.clone(), now: session.client.as_of(), hide_result: false, diagnosis: Diagnosis::default() }
+        View { job: job.clone(), now: session.as_of(), hide_result: false, diagnosis: Diagnosis::default() }
     }
 
     fn result(&self) -> Option<&JobResult> {

@@ -1,12 +1,12 @@
 //! Renders job results as text. `-o json` bypasses this and prints the document's exact bytes.
 
-use crate::session::client::{Client, Request};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::text;
 use forge_adapters::results::report::{Content, Report, Table};
 use forge_api::file::{InputFile, output_name};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
+use forge_client::{Client, Request};
 use serde_json::Value;
 
 /// Width of the longest bar in a table, in characters.

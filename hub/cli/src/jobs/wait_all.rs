@@ -3,13 +3,13 @@
 use super::job_output;
 use super::watch::{LONG_POLL, poll_until_finished};
 use crate::session::Session;
-use crate::session::body::Body;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT, exit_of_state};
 use crate::terminal::output;
 use crate::terminal::progress::Progress;
 use forge_api::job::Job;
 use forge_api::page::Page;
 use forge_api::readable::{counted, span};
+use forge_client::Body;
 use futures::StreamExt;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -2,24 +2,19 @@
 
 use super::{diagnosis, job_output, tasks};
 use crate::session::Session;
-use crate::session::body::{self, Body};
-use crate::session::client::Request;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide};
 use crate::terminal::progress::Progress;
-use eventsource_stream::Eventsource;
 use forge_api::event::CloudEvent;
 use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
-use futures::StreamExt;
+use forge_client::{Body, Request};
 use serde_json::{Map, Value};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum duration of one long poll.
 pub const LONG_POLL: Duration = Duration::from_secs(20);
-/// Idle timeout for an event stream. The hub sends a heartbeat every 15 seconds.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval between progress bar updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -117,21 +112,12 @@ pub async fn poll_until_finished(
     let deadline = session.client.deadline();
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
-        let job = poll_once(session, id, poll).await?;
+        let job = session.client.poll_job(id, poll).await?;
         on_update(&job);
         if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
             return Ok(job.without_field("meta"));
         }
     }
-}
-
-/// Returns a job as soon as it has finished, or as it is after `wait`.
-pub async fn poll_once(session: &Session, id: &str, wait: Duration) -> Result<Body<Job>, Failure> {
-    let path = match wait.is_zero() {
-        true => format!("/v1/jobs/{id}"),
-        false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),
-    };
-    session.client.json(Request { wait, ..Request::get(path) }).await
 }
 
 /// Prints a job's events as JSON until it finishes.
@@ -156,28 +142,9 @@ fn detached(session: &Session, id: &str) -> Failure {
     Failure::silent(INTERRUPTED)
 }
 
-/// Passes each event to `handle` until the hub closes the stream. Resumes on another node if the connection drops.
+/// Passes each event to `handle` until the hub ends the stream.
 pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> CommandResult {
-    let mut last: Option<String> = None;
-    loop {
-        let bytes = session.client.stream(path, "text/event-stream", last.as_deref(), IDLE_TIMEOUT).await?;
-        let mut stream = bytes.eventsource();
-        while let Some(Ok(event)) = stream.next().await {
-            match event.event.as_str() {
-                "end" => return Ok(0),
-                "bye" => break,
-                _ => {}
-            }
-            if let Ok(body) = body::parse(event.data.as_bytes()) {
-                last = Some(event.id.clone());
-                handle(&body);
-            }
-        }
-        if session.global.verbose {
-            output::err("connection lost; reconnecting");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Ok(session.client.follow(path, handle).await.map(|()| 0)?)
 }
 
 fn show_progress(progress: &mut Progress, job: &Job) {

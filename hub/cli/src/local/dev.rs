@@ -12,13 +12,13 @@ use forge_api::project::{NewKey, Project};
 use forge_api::requests::{
     CreditsRequest, EnrolmentRequest, InviteRequest, KeyRequest, ProjectRequest, ProviderRequest,
 };
+use forge_client::{Client, Request};
 use forge_event::{CommandConsent, Scope};
 use forge_hub::Hub;
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, holds_a_node, write_private};
 use forge_hub::node::init::{self, Settings};
-use forge_local_cluster::Client;
 use forge_log::files::private_folder;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -93,12 +93,12 @@ impl Dev {
         let mut nodes = vec![start_node(options, 0, None).await?];
         let key = options.data.join("n1").join(ADMIN_KEY_FILE);
         let key = std::fs::read_to_string(&key).with_context(|| format!("reading {}", key.display()))?;
-        let client = Client::new(vec![nodes[0].url()], "", key.trim())?;
+        let client = forge_local_cluster::client(vec![nodes[0].url()], "", key.trim())?;
         for number in 1..options.nodes {
             nodes.push(start_node(options, number, Some(&client)).await?);
         }
         // Returns once a leader has been elected.
-        client.get("/v1/cluster").await?;
+        client.send(Request::get("/v1/cluster")).await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
         let agents = start_agents(options, &client, &state.project, pythons).await?;
@@ -150,7 +150,7 @@ async fn start_node(options: &DevOptions, number: usize, cluster: Option<&Client
         match cluster {
             None => drop(init::found(&directory, "dev", settings).await?),
             Some(client) => {
-                let invite: NodeInvite = client.post_as("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
+                let invite: NodeInvite = client.post("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
                 init::join(&directory, &invite.token.context("the hub returned no token")?.parse()?, settings).await?;
             }
         }
@@ -180,12 +180,12 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
         return serde_json::from_slice(&text).with_context(|| format!("reading {}", path.display()));
     }
     let request = ProjectRequest { name: "demo".into(), quota: None, weight: None };
-    let Project { id: project, .. } = client.post_as("/v1/projects", &request).await?;
+    let Project { id: project, .. } = client.post("/v1/projects", &request).await?;
     let request = CreditsRequest { amount: DEV_CREDITS.into(), reference: Some("forge dev".into()) };
-    let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
+    let _: Transfer = client.post(&format!("/v1/projects/{project}/credits"), &request).await?;
     let scopes = Some(Scope::ALL.map(|scope| scope.name().into()).into());
     let request = KeyRequest { project: Some(project.clone()), label: "dev".into(), scopes, ..KeyRequest::default() };
-    let NewKey { key, .. } = client.post_as("/v1/keys", &request).await?;
+    let NewKey { key, .. } = client.post("/v1/keys", &request).await?;
     let state = DevState { project, key: key.context("the hub returned no key")? };
     write_private(&path, &serde_json::to_vec(&state)?).with_context(|| format!("writing {}", path.display()))?;
     Ok(state)
@@ -204,9 +204,9 @@ async fn start_agents(
         if !directory.join("agent.toml").exists() {
             // Each agent gets its own provider, because agents of the same provider cannot spot-check each other.
             let request = ProviderRequest { name: format!("dev {number}") };
-            let Provider { id: provider, .. } = client.post_as("/v1/providers", &request).await?;
+            let Provider { id: provider, .. } = client.post("/v1/providers", &request).await?;
             let request = EnrolmentRequest { provider, anchor: Some(number == 1), ..Default::default() };
-            let Enrolment { token, .. } = client.post_as("/v1/agents/enrolments", &request).await?;
+            let Enrolment { token, .. } = client.post("/v1/agents/enrolments", &request).await?;
             fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }
         let mut config = AgentConfig::new(directory);

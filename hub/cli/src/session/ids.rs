@@ -1,8 +1,8 @@
 //! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, a name, or a unique name prefix.
 
-use super::client::{Client, path};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::join;
+use forge_client::{Client, path};
 use forge_event::{Digest, ShardId};
 use serde::Deserialize;
 

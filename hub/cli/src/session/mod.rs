@@ -1,28 +1,52 @@
 //! A command's connection to a hub: the context, the client, and the lookup of IDs.
 
-pub mod blob;
-pub mod blob_transfer;
-pub mod body;
-pub mod client;
 pub mod contexts;
-pub mod failed_attempts;
-pub mod idempotency;
 pub mod ids;
 
 use crate::arguments::global::Global;
-use crate::terminal::fail::CommandResult;
+use crate::arguments::time::now;
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::notices::Notices;
 use crate::terminal::output::{self, Column};
-use body::Body;
-use client::{Client, Request};
+use contexts::Context;
+use forge_client::{Body, Client, Config, Request};
+use forge_event::Timestamp;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 
 /// What a command needs to talk to a hub.
 pub struct Session {
     pub client: Client,
     pub global: Global,
+    pub notices: Arc<Notices>,
 }
 
 impl Session {
+    /// # Errors
+    /// Fails if a URL is invalid or the CA file cannot be loaded.
+    pub fn new(context: &Context, global: Global) -> Result<Session, Failure> {
+        let (nodes, notices) = (context.nodes(), Arc::new(Notices::new(global.output, global.verbose)));
+        let ca = context.ca.as_ref().filter(|_| nodes.iter().any(|url| url.starts_with("https:"))).map(|path| {
+            std::fs::read(path).map_err(|e| Failure::usage(format!("failed to read CA file {}: {e}", path.display())))
+        });
+        let client = Client::new(Config {
+            nodes,
+            ca_pem: ca.transpose()?,
+            key: context.key.clone(),
+            at: global.at.clone(),
+            idempotency_key: global.idempotency_key.clone(),
+            observer: Some(notices.clone()),
+            ..Config::default()
+        })?;
+        global.in_project.iter().for_each(|project| client.select_project(project));
+        Ok(Session { client, global, notices })
+    }
+
+    /// Returns the time that responses refer to: the current time, unless `--at` was given.
+    pub fn as_of(&self) -> Timestamp {
+        self.notices.as_of.get().copied().unwrap_or_else(now)
+    }
+
     /// Sends a request and prints the object that it returns.
     pub async fn print<T: DeserializeOwned>(&self, request: Request, columns: &[Column<T>]) -> CommandResult {
         let body: Body<T> = self.client.json(request).await?;

@@ -1,12 +1,12 @@
 //! `--after`, which `forge submit`, `forge run` and `forge job retry` share.
 
 use crate::jobs::sweep;
-use crate::session::client::{Client, Request};
 use crate::session::ids;
 use crate::terminal::fail::{AUTH, Failure, NOT_FOUND, USAGE};
 use clap::Args;
 use forge_api::dependency::DependencyRequest;
 use forge_api::job::{Job, JobState};
+use forge_client::{Client, Request};
 
 #[derive(Args, Default)]
 pub struct After {
@@ -50,7 +50,7 @@ impl After {
 
 /// Rejects a job that has failed or was cancelled. The hub would too, but only after the inputs have been uploaded.
 async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
-    let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await {
+    let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await.map_err(Failure::from) {
         // Submitting does not require the right to read, and the hub reports an unknown job itself.
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
         job => job?,

@@ -1,13 +1,13 @@
 //! Uploads the files that a spec names with `@`: one file, a directory or a pattern.
 
 use crate::arguments::{each, spec_arguments};
-use crate::session::client::Request;
-use crate::session::{Session, blob, ids};
+use crate::session::{Session, ids};
 use crate::terminal::fail::Failure;
 use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
 use forge_adapters::command;
 use forge_adapters::fields::{Kind, Type};
 use forge_api::file::InputFile;
+use forge_client::{Request, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::Value;
@@ -55,7 +55,7 @@ pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Resul
             let directory = tempfile::tempdir().map_err(failure)?;
             let path = directory.path().join("manifest.txt");
             write_manifest(&path, &files, &digests).map_err(failure)?;
-            spec[MANIFEST] = blob::upload(session, &path).await?.0.to_string().into();
+            spec[MANIFEST] = session.client.upload(&path).await?.0.to_string().into();
         }
     }
     Ok(())
@@ -66,11 +66,12 @@ fn output_of_last(value: &Value) -> Option<&str> {
 }
 
 async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {
-    let hashed = files.into_iter().map(|file| blob::hash(&file).map(|digest| (file, digest)));
+    let hashed = files.into_iter().map(|file| hash_file(&file).map(|digest| (file, digest)));
     let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
     // The hub rejects concurrent uploads of the same contents.
     let distinct: BTreeMap<&Digest, &PathBuf> = digests.iter().map(|(file, digest)| (digest, file)).collect();
-    let put = async |(digest, file): (&Digest, &PathBuf)| session.client.put_blob(&digest.to_string(), file).await;
+    let put =
+        async |(digest, file): (&Digest, &PathBuf)| session.client.put_file(*digest, file, Default::default()).await;
     futures::stream::iter(distinct).map(put).buffer_unordered(UPLOADS_MAX).try_collect::<Vec<u64>>().await?;
     Ok(digests)
 }
@@ -96,7 +97,7 @@ pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<Strin
     }
     let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
     if TASK_MANIFESTS.contains(&input.field.as_str()) {
-        let files: Vec<command::InputFile> = crate::session::body::parse(&manifest)?;
+        let files: Vec<command::InputFile> = forge_client::parse_json(&manifest)?;
         return Ok(files.iter().filter(|file| file.bytes > 0).map(|file| file.digest.to_string()).collect());
     }
     let text = String::from_utf8_lossy(&manifest);

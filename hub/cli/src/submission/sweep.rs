@@ -3,16 +3,16 @@
 use super::grid::{self, Combination};
 use super::submit::Submit;
 use crate::jobs::sweep::{REQUESTS_MAX, table};
-use crate::session::body::Body;
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED};
 use crate::terminal::output::{self, Column, column, field, wide};
 use crate::terminal::progress::Progress;
+use crate::terminal::retry_command::retry_command;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::counted;
 use forge_api::sweep::{LABEL, SIZE_LABEL, Sweep};
+use forge_client::{Body, Request};
 
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
@@ -68,7 +68,7 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
         }
         let plan = session.client.json(Request::post("/v1/plans", &body)).await.map_err(|failure| {
             let context = format!("job {} of {size} ({combination}) was rejected, so none was submitted", at + 1);
-            request.with_fixes(failure, session.global.output).with_context(&context)
+            request.with_fixes(failure.into(), session.global.output).with_context(&context)
         })?;
         Ok(Member { params: combination.values().collect(), combination, body, plan })
     };
@@ -78,14 +78,14 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
 
 /// `forge job plan --each`
 pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
-    let members = validate(session, request, &ids::sweep(session.client.idempotency_keys().first())).await?;
+    let members = validate(session, request, &ids::sweep(session.client.idempotency_key())).await?;
     output::list(session.global.output, &BTreeMap::from([("data", &members)]), &members, PLANS);
     Ok(0)
 }
 
 /// `forge submit --each`
 pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
-    let (format, id) = (session.global.output, ids::sweep(session.client.idempotency_keys().first()));
+    let (format, id) = (session.global.output, ids::sweep(session.client.idempotency_key()));
     let members = validate(session, request, &id).await?;
     let (mut jobs, mut progress) = (Vec::new(), Progress::new(format));
     let outcome = tokio::select! { biased;
@@ -119,8 +119,9 @@ async fn submit_all(
     for (at, member) in members.iter().enumerate() {
         let line = format!("{at}/{} jobs submitted", members.len());
         progress.show_line((100 * at / members.len()) as u64, "submitting", &line);
-        let request = Request { retry_for: RETRY_FOR, ..Request::post("/v1/jobs", &member.body) };
-        jobs.push(session.client.send_as(request, &format!("job{at}")).await?.json()?);
+        let idempotency_key = Some(format!("{}.job{at}", session.client.idempotency_key()));
+        let request = Request { idempotency_key, retry_for: RETRY_FOR, ..Request::post("/v1/jobs", &member.body) };
+        jobs.push(session.client.json(request).await?);
     }
     Ok(())
 }
@@ -138,8 +139,8 @@ fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member],
         members.len(),
         if is_unknown { "may have been submitted" } else { "was not submitted" }
     );
-    let keys = session.client.idempotency_keys();
-    let resume = format!("submit the rest with: {}", keys.retry_command());
+    let key = session.client.idempotency_key();
+    let resume = format!("submit the rest with: {}", retry_command(key));
     let others = format!("list its jobs with `forge jobs --sweep {id}`, or cancel them with `forge job cancel {id}`");
-    failure.with_context(&context).with_fix(others).with_retry_command(keys.first(), resume)
+    failure.with_context(&context).with_fix(others).with_retry_command(key, resume)
 }

@@ -1,9 +1,11 @@
 //! Command failures and their exit codes. Scripts rely on the codes, so they must not change.
 
 use super::output::{self, Format};
+use super::retry_command::retry_command;
 use forge_api::job::JobState;
 use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
+use forge_client::{Error, FailedAttempts, Misconfiguration};
 use owo_colors::Style;
 use serde_json::{Value, json};
 
@@ -26,6 +28,9 @@ pub const RUN_FAILED: u8 = 125;
 /// No agent could start the program of `forge run`.
 pub const NOT_STARTED: u8 = 127;
 pub const INTERRUPTED: u8 = 130;
+
+/// The code of a failure to connect to any node.
+pub const UNREACHABLE: &str = "unreachable";
 
 /// The exit code of a command that ran to completion, or its failure.
 pub type CommandResult = Result<u8, Failure>;
@@ -117,7 +122,7 @@ impl Failure {
     }
 
     pub fn is_retryable(&self) -> bool {
-        self.exit == UNAVAILABLE || self.code == Code::OffsetMismatch.name()
+        self.exit == UNAVAILABLE
     }
 
     /// Returns the exit code for `forge run` without `--each`, which leaves the small codes to the program.
@@ -177,6 +182,46 @@ impl From<Problem> for Failure {
         let failure = Failure::new(exit_of(&problem), problem.code.name(), &problem.detail);
         let is_outcome_unknown = problem.code.outcome() == "unknown";
         Failure { fixes: problem.fixes_for_cli(), is_outcome_unknown, problem: Some(Box::new(problem)), ..failure }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let (exit, code) = match error {
+            Error::Problem(problem) => return problem.into(),
+            Error::Unavailable(failed) => return unavailable(&failed),
+            Error::ConnectionLost(_) => (UNAVAILABLE, "connection-lost"),
+            Error::InvalidResponse(_) => (OTHER, "invalid-response"),
+            Error::DigestMismatch(_) => (OTHER, "digest-mismatch"),
+            Error::File { .. } => (OTHER, "file"),
+            Error::Config(_) => (USAGE, "usage"),
+        };
+        Failure::new(exit, code, error.to_string())
+    }
+}
+
+fn unavailable(failed: &FailedAttempts) -> Failure {
+    use Misconfiguration::*;
+    let fixes: &[&str] = match failed.misconfiguration().map(|(_, wrong)| wrong) {
+        Some(UntrustedCa) => &["pass the cluster's CA with `--ca DIR/ca.pem`, where DIR is a node's data directory"],
+        Some(WrongHostName) => &["use an address that the node listens on, or start the node with `--tls-name HOST`"],
+        Some(TlsRequired) => &["use https:// in the URL, and pass `--ca DIR/ca.pem`"],
+        Some(TlsUnsupported) => &["check the port, or use http:// in the URL"],
+        None if failed.is_leaderless() => &[
+            "run `forge cluster status` to see which nodes are down, and restart them",
+            "if a majority of nodes is permanently lost, see `forge hub recover --help`",
+        ],
+        None if failed.problem.is_some() => &[],
+        None => &["start a local hub with `forge dev`, or switch hubs with `forge context use NAME`"],
+    };
+    let code = if failed.is_leaderless() { Code::NoLeader.name() } else { UNREACHABLE };
+    let failure =
+        failed.problem.clone().map_or_else(|| Failure::new(UNAVAILABLE, code, failed.to_string()), From::from);
+    let failure =
+        fixes.iter().copied().fold(failure, Failure::with_fix).with_outcome_unknown(failed.is_outcome_unknown);
+    match &failed.idempotency_key {
+        Some(key) => failure.with_retry_command(key, retry_command(key)),
+        None => failure,
     }
 }
 

@@ -2,7 +2,9 @@
 
 pub mod fail;
 pub mod logging;
+pub mod notices;
 pub mod output;
 pub mod progress;
 pub mod prompt;
+pub mod retry_command;
 pub mod stdio;

@@ -3,8 +3,6 @@
 use crate::arguments::flags::Flags;
 use crate::commands::run;
 use crate::jobs::{job_output, sweep, watch};
-use crate::session::body::Body;
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::submission::after::After;
 use crate::terminal::fail::{CommandResult, Failure};
@@ -12,6 +10,7 @@ use crate::terminal::output::{self, to_json};
 use clap::Args;
 use forge_api::change::{ChangeRequest, RetryRequest};
 use forge_api::job::Job;
+use forge_client::{Body, Request};
 use serde_json::json;
 
 /// The job settings that can be changed after submission.

@@ -1,9 +1,9 @@
 //! Filter options shared by `forge job list`, `wait` and `summary`.
 
 use crate::arguments::time::time;
-use crate::session::client::{encode, path};
 use crate::terminal::fail::Failure;
 use clap::Args;
+use forge_client::{encode, path};
 use forge_event::Timestamp;
 use std::collections::BTreeMap;
 

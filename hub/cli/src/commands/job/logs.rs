@@ -1,12 +1,12 @@
 //! `forge job logs`: what the tasks of a command have printed, or the error output of another kind's failed attempts.
 
 use crate::jobs::tasks::logs::{self, Selection};
-use crate::session::client::Request;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
 use forge_api::event::{CloudEvent, EventData};
 use forge_api::job::Job;
+use forge_client::Request;
 use forge_event::{LeaseId, ShardId};
 use serde::Serialize;
 use serde_json::json;

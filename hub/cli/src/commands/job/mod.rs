@@ -11,8 +11,6 @@ pub use crate::submission::submit::Submit;
 
 use crate::jobs::tasks::logs::Selection;
 use crate::jobs::{diagnosis, explain, job_output, results, save, sweep, tasks, wait_all, watch};
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
@@ -23,6 +21,7 @@ use forge_api::job::{Job, JobSummary};
 use forge_api::readable::credits;
 use forge_api::requests::ReasonRequest;
 use forge_api::shard::Shard;
+use forge_client::{Body, Request, path};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -284,7 +283,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     }
     let body = request.upload(session).await?;
     let job = session.client.json(Request::post("/v1/jobs", &body)).await;
-    let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure, format))?;
+    let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure.into(), format))?;
     let id = &job.id;
     if !request.should_wait() {
         job_output::print(session, &job);
@@ -341,7 +340,7 @@ async fn wait(session: &Session, names: &[String], filters: &Filters) -> Command
 
 async fn get(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
     let id = ids::JOB.find(&session.client, id).await?;
-    session.client.json(Request::get(format!("/v1/jobs/{id}"))).await
+    Ok(session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?)
 }
 
 async fn show(session: &Session, id: &str) -> CommandResult {

@@ -1,13 +1,13 @@
 //! `forge job plan`
 
 use crate::session::Session;
-use crate::session::client::Request;
 use crate::submission::submit::Submit;
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{Column, column, field, join, text, wide};
 use forge_api::plan::{EstimateBasis, Plan};
 use forge_api::readable::{about, span};
 use forge_api::text::duration;
+use forge_client::Request;
 
 const COLUMNS: &[Column<Plan>] = &[
     field!("plan", digest),

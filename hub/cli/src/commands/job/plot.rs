@@ -1,7 +1,6 @@
 //! `forge job plot`: draws a job's result as an SVG file.
 
 use crate::jobs::results;
-use crate::session::client::{Client, Request};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output;
@@ -9,6 +8,7 @@ use anyhow::Context as _;
 use forge_adapters::results::report::{Content, OutputFile, Report};
 use forge_charts::heatmap::Panels;
 use forge_charts::time_series::Lines;
+use forge_client::{Client, Request};
 use std::fs::File;
 use std::path::Path;
 

@@ -3,9 +3,6 @@
 //! Spans are derived from the event log on demand, so any past job can be traced and tracing adds no overhead.
 
 use crate::jobs::watch;
-use crate::session::body::Body;
-use crate::session::client::{Request, path};
-use crate::session::failed_attempts::cause_of;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::terminal::output;
@@ -14,6 +11,7 @@ use forge_api::event::CloudEvent;
 use forge_api::job::Job;
 use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::text::time;
+use forge_client::{Body, Request, cause_of, path};
 use forge_event::Timestamp;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -92,7 +90,7 @@ async fn read(session: &Session, id: &str) -> Result<Value, Failure> {
         );
     }
     let shards: Vec<Shard> = page.data.into_iter().map(Body::into_inner).collect();
-    Ok(trace(&job, &shards, session.client.as_of()))
+    Ok(trace(&job, &shards, session.as_of()))
 }
 
 /// Sends a trace to an OTLP/HTTP collector.

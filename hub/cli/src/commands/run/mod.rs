@@ -14,12 +14,11 @@ pub use retry::update_inputs;
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};
 use crate::session::Session;
-use crate::session::body::Body;
-use crate::session::client::Request;
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
+use forge_client::{Body, Request};
 use request::Prepared;
 
 pub async fn run(session: &Session, options: &Run) -> CommandResult {

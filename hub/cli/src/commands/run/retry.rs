@@ -3,13 +3,13 @@
 use super::inputs::Inputs;
 use super::upload::{self, Blobs};
 use crate::jobs::command_output;
-use crate::session::client::Request;
-use crate::session::{Session, body};
+use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use forge_adapters::command::InputFile;
 use forge_api::job::Job;
 use forge_api::readable::counted;
+use forge_client::{Request, parse_json};
 use forge_event::Digest;
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     let mut inputs = Inputs::new(&spec.outputs);
     options.iter().try_for_each(|text| inputs.add_option(text))?;
     let earlier: Vec<InputFile> = match spec.inputs {
-        Some(digest) => body::parse(&session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes)?,
+        Some(digest) => parse_json(&session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes)?,
         None => Vec::new(),
     };
     let mut kept: BTreeMap<String, InputFile> = earlier.into_iter().map(|file| (file.path.clone(), file)).collect();

@@ -3,9 +3,7 @@
 use super::Run;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
-use crate::jobs::watch;
 use crate::session::Session;
-use crate::session::client::Request;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
 use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
@@ -14,6 +12,7 @@ use forge_api::readable::bytes;
 use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
+use forge_client::Request;
 use serde_json::Value;
 use std::io::{ErrorKind, IsTerminal};
 use std::time::Duration;
@@ -35,7 +34,7 @@ pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Sa
     // A signal during the submission is handled right after it, when there is a job to cancel.
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
-    let id = session.client.json::<Job>(Request::post("/v1/jobs", body)).await?.id;
+    let id = session.client.submit(body).await?;
     let done = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
         _ = terminate.recv() => Err(Failure::silent(TERMINATED)),
@@ -53,7 +52,9 @@ pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Sa
     let reason = ReasonRequest { reason: Some("forge run was interrupted".into()) };
     let cancelled = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
-        cancelled = session.client.send(Request::post(format!("/v1/jobs/{id}/cancel"), &reason)) => cancelled,
+        cancelled = session.client.send(Request::post(format!("/v1/jobs/{id}/cancel"), &reason)) => {
+            cancelled.map_err(Failure::from)
+        }
     };
     match cancelled {
         Ok(_) if exit != BROKEN_PIPE => output::note(session.global.output, &format!("cancelled {id}")),
@@ -102,7 +103,7 @@ async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay])
     let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
     let (mut explain_at, mut interval) = (Some(Instant::now() + patience), POLL_INTERVAL_MIN);
     loop {
-        let job = watch::poll_once(session, id, interval).await?.into_inner();
+        let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
         if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
         {

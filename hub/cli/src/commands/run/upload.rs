@@ -3,14 +3,14 @@
 //! Small files share a blob, called a pack, because each blob costs a request, an event and an fsync.
 
 use super::inputs::{Inputs, Source};
-use crate::session::client::Request;
-use crate::session::{Session, blob};
+use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::progress::Progress;
 use bytes::Bytes;
 use forge_adapters::command::InputFile;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_api::{Code, readable};
+use forge_client::{Request, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +74,7 @@ impl Blobs {
             for (at, input) in inputs.files.values().enumerate().filter(|(_, input)| input.is_shared == is_shared) {
                 let contents = match &input.source {
                     Source::File(path) if input.bytes > PACKED_BYTES_MAX => {
-                        manifest[at].digest = blob::hash(path)?;
+                        manifest[at].digest = hash_file(path)?;
                         let (name, parts) = (manifest[at].path.clone(), vec![input.source.clone()]);
                         self.0.insert(manifest[at].digest, Blob { name, parts, bytes: input.bytes });
                         continue;
@@ -172,16 +172,16 @@ pub async fn all(session: &Session, Blobs(mut blobs): Blobs) -> Result<(), Failu
 async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
     let uploaded = match &blob.parts[..] {
         [Source::File(path)] if blob.bytes > PACKED_BYTES_MAX => {
-            session.client.put_blob_counting(&digest.to_string(), path, sent).await.map(drop)
+            session.client.put_file(*digest, path, sent.clone()).await.map(drop)
         }
         parts => {
             let contents = parts.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat();
-            session.client.put_bytes(digest, &blob.name, contents.into()).await
+            session.client.put_bytes(digest, Some(&blob.name), contents.into()).await
         }
     };
     sent.store(blob.bytes, Ordering::Relaxed);
     uploaded.map_err(|failure| {
-        failure.with_fixes_from(|problem| {
+        Failure::from(failure).with_fixes_from(|problem| {
             let fix = || "run the command again once nothing is writing to its inputs".into();
             Vec::from_iter((problem.code == Code::DigestMismatch).then(fix))
         })

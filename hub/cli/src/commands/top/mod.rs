@@ -58,7 +58,7 @@ async fn follow(session: &Session) -> CommandResult {
         |error: std::io::Error| Failure::new(OTHER, "terminal", format!("failed to draw to the terminal: {error}"));
     // An initial failure aborts the command. Later ones appear in the footer, since the hub may recover.
     let mut view = View::read(&session.client, RETRY_FOR).await?;
-    session.client.hide_hints();
+    session.notices.hide_hints();
     let screen = Screen::open().map_err(failed)?;
     let mut keys = screen::keys();
     let (mut window, mut selection) = (RateWindow::default(), Selection::default());

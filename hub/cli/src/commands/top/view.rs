@@ -2,8 +2,6 @@
 
 use crate::jobs::{diagnosis, explain, job_output};
 use crate::session::Session;
-use crate::session::body::Body;
-use crate::session::client::{Client, Request, Response, path};
 use crate::terminal::fail::{AUTH, Failure};
 use forge_api::activity::Activity;
 use forge_api::agent::{Agent, AgentSummary};
@@ -12,6 +10,7 @@ use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::overview::{self, Waiting};
 use forge_api::page::Page;
+use forge_client::{Body, Client, Request, Response, path};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -122,12 +121,12 @@ struct Source<'c> {
 
 impl Source<'_> {
     async fn send(&self, path: &str) -> Result<Response, Failure> {
-        self.client.send(Request { retry_for: self.retry_for, ..Request::get(path) }).await
+        Ok(self.client.send(Request { retry_for: self.retry_for, ..Request::get(path) }).await?)
     }
 
     /// Reads from the node's local state, so that `top` keeps working without a leader.
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.send(&self::path(path, &[("consistency", Some("local".into()))])).await?.json()
+        Ok(self.send(&self::path(path, &[("consistency", Some("local".into()))])).await?.json()?)
     }
 }
 

@@ -4,13 +4,13 @@ mod folder;
 pub mod results;
 
 use crate::session::Session;
-use crate::session::client::encode;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self, join};
 use folder::{Folder, Staged};
 use forge_adapters::command::Pattern;
 use forge_api::readable::{bytes, counted};
 use forge_api::task::{Task, TaskOutput};
+use forge_client::encode;
 use forge_event::Digest;
 use futures::{StreamExt, stream};
 use std::collections::HashSet;

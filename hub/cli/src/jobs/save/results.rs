@@ -3,13 +3,13 @@
 use super::{DOWNLOADS_MAX, Download, Existing, Save};
 use crate::jobs::results;
 use crate::session::Session;
-use crate::session::client::Request;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use forge_api::file::{output_name, sanitize};
 use forge_api::job::JobState;
 use forge_api::readable::counted;
 use forge_api::sweep::Sweep;
+use forge_client::Request;
 use forge_event::JobId;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ async fn save(
 async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
     // The ID becomes part of a path.
     let job: JobId = id.parse().map_err(|_| anyhow::anyhow!("the hub sent the invalid job ID `{id}`"))?;
-    let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes;
+    let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes.to_vec();
     let (report, inputs) = results::report(&session.client, id, &document).await?;
     let files = report.files.iter().map(|output| {
         let (name, digest, bytes) = (output_name(&report, output, &inputs), output.file.digest, output.file.bytes);

@@ -3,8 +3,6 @@
 pub mod table;
 
 use super::save;
-use crate::session::body::Body;
-use crate::session::client::{Client, Request};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT};
 use crate::terminal::output;
@@ -14,6 +12,7 @@ use forge_api::job::JobState;
 use forge_api::readable::{counted, span};
 use forge_api::requests::ReasonRequest;
 use forge_api::sweep::{Sweep, SweepRow};
+use forge_client::{Body, Client, Request};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use std::path::Path;
@@ -117,7 +116,7 @@ pub async fn transition(session: &Session, id: &str, action: &str, reason: Optio
 
 async fn post(session: &Session, row: &SweepRow, action: &str, body: &impl Serialize) -> Result<(), Failure> {
     let sent = session.client.send(Request::post(format!("/v1/jobs/{}/{action}", row.job), body)).await;
-    sent.map(drop).map_err(|failure| failure.with_context(&format!("failed to {action} {}", row.job)))
+    sent.map(drop).map_err(|error| Failure::from(error).with_context(&format!("failed to {action} {}", row.job)))
 }
 
 /// Retries the jobs that failed, were cancelled or have been recalled. Each retry takes over its job's row.

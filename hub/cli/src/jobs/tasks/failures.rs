@@ -5,7 +5,6 @@ use super::rows;
 use crate::jobs::job_output::Diagnosis;
 use crate::jobs::{command_output, explain};
 use crate::session::Session;
-use crate::session::client::Request;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, join};
 use forge_api::job::{Job, JobState};
@@ -13,6 +12,7 @@ use forge_api::readable::{counted, credits};
 use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::task::{Cause, FailureGroup, Task};
 use forge_api::task_log::LogStream;
+use forge_client::Request;
 use owo_colors::Style;
 
 /// Maximum number of causes that are shown, and of tasks that are named for each.

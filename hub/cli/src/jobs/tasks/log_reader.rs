@@ -1,8 +1,8 @@
 //! Reads one stream of a task, whether it is running or has finished. Any node can continue where another one stopped.
 
-use crate::session::client::{Client, Request, path};
 use crate::terminal::fail::{Failure, OTHER};
 use forge_api::task_log::{LogChunk, LogStream};
+use forge_client::{Client, Request, path};
 
 pub struct LogReader {
     path: String,

@@ -2,9 +2,7 @@
 
 use super::log_reader::{LogReader, Part, text};
 use super::rows::{JsonList, Pages};
-use crate::jobs::watch;
 use crate::session::Session;
-use crate::session::client::{Client, Request};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, escaped_line, join};
 use forge_api::job::Job;
@@ -12,6 +10,7 @@ use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::readable::bytes;
 use forge_api::task::{Task, TaskState};
 use forge_api::task_log::LogStream;
+use forge_client::{Client, Request};
 use futures::future::try_join_all;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -177,7 +176,7 @@ impl Printer<'_> {
                 }
             }
             if !has_more {
-                watch::poll_once(self.session, self.job, POLL_INTERVAL).await?;
+                self.session.client.poll_job(self.job, POLL_INTERVAL).await?;
             }
         }
         for log in live.values_mut() {

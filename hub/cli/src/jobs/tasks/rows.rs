@@ -1,10 +1,10 @@
 //! Reads a job's tasks page by page, and writes long lists as JSON, so that memory does not grow with the job.
 
-use crate::session::client::{Client, Request, path};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, Format};
 use forge_api::page::{self, Page};
 use forge_api::task::{TaskState, TaskSummary};
+use forge_client::{Client, Request, path};
 use serde::de::DeserializeOwned;
 
 /// The pages of a job's tasks.
@@ -43,7 +43,7 @@ impl Pages {
 }
 
 pub async fn summary(client: &Client, job: &str) -> Result<TaskSummary, Failure> {
-    client.json(Request::get(format!("/v1/jobs/{job}/tasks/summary"))).await
+    Ok(client.json(Request::get(format!("/v1/jobs/{job}/tasks/summary"))).await?)
 }
 
 /// Prints a list whose items arrive in batches: as `{"data": […]}` for `-o json`, and otherwise one item per line.

@@ -11,8 +11,8 @@ use forge_adapters::cat_model::result::CatModelResult;
 use forge_adapters::climate_pca::result::ClimatePcaResult;
 use forge_adapters::ffmpeg::result::FfmpegResult;
 use forge_adapters::npy::{Dtype, Header};
+use forge_client::Client;
 use forge_event::Digest;
-use forge_local_cluster::Client;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -72,9 +72,9 @@ pub fn compare(jobs: &[FinishedJob], references: &[FinishedJob]) -> Result<(), F
 
 async fn cases(client: &Client, directory: &Path) -> Result<Vec<Case>> {
     let upload = async |bytes: Vec<u8>| -> Result<String> {
-        let digest = Digest::of(&bytes).to_string();
-        client.put_blob(&digest, bytes).await?;
-        Ok(digest)
+        let digest = Digest::of(&bytes);
+        client.put_bytes(&digest, None, bytes.into()).await?;
+        Ok(digest.to_string())
     };
     let (m, k, n) = PRODUCT;
     let (a, b) = (upload(array(&[m, k], &left())).await?, upload(array(&[k, n], &right())).await?);

@@ -9,9 +9,9 @@ use anyhow::{Context, Result, anyhow};
 use forge_adapters::monte_carlo::result::MonteCarloResult;
 use forge_api::agent::{Agent, TrustLevel, TrustReason};
 use forge_api::job::{Job, JobState};
-use forge_local_cluster::{AgentOptions, Client, LocalCluster, Program};
+use forge_client::{Client, Request};
+use forge_local_cluster::{AgentOptions, LocalCluster, Program, wait_for_success};
 use forge_projections::replay::FaultCode;
-use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -129,7 +129,7 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
 
 /// Checks that the dishonest agent was removed, and returns the reason. Returns `None` if it never got a shard.
 async fn removal_reason(client: &Client, id: &str) -> Result<Option<String>> {
-    let agent: Agent = client.get_as(&format!("/v1/agents/{id}")).await?;
+    let agent: Agent = client.get(&format!("/v1/agents/{id}")).await?;
     if agent.accepted == 0 {
         return Ok(None);
     }
@@ -162,7 +162,7 @@ async fn run_again(options: &DemoOptions, directory: &Path) -> Result<(Vec<u8>, 
     let cluster = start(&directory.join("reference"), 1, 2).await?;
     let client = cluster.client()?;
     let id = client.submit(job(options.samples, Some(REFERENCE_CELLS))).await?;
-    client.wait_for_success(&id, JOB_TIMEOUT).await?;
+    wait_for_success(&client, &id, JOB_TIMEOUT).await?;
     let others = run_other_kinds(options, &client, directory, true).await?;
     Ok((result(&client, &id).await?.0, others))
 }
@@ -170,7 +170,7 @@ async fn run_again(options: &DemoOptions, directory: &Path) -> Result<(Vec<u8>, 
 /// Downloads a result document, and returns it with the digest that the hub reports for it.
 pub async fn result(client: &Client, id: &str) -> Result<(Vec<u8>, String)> {
     let path = format!("/v1/jobs/{id}/result");
-    let response = client.retry(|| client.request(Method::GET, &path)).await?;
+    let response = client.send(Request::get(&path)).await?;
     let digest = response.header("forge-result-digest").unwrap_or_default().to_owned();
     Ok((response.bytes.into(), digest))
 }
@@ -259,7 +259,7 @@ pub async fn succeeded(client: &Client, id: &str, name: &'static str) -> Result<
 async fn wait_for(client: &Client, id: &str, condition: impl Fn(&Job) -> bool) -> Result<Job> {
     let deadline = Instant::now() + JOB_TIMEOUT;
     loop {
-        let job: Job = client.get_as(&format!("/v1/jobs/{id}")).await?;
+        let job: Job = client.get(&format!("/v1/jobs/{id}")).await?;
         if condition(&job) || crate::terminal::fail::exit_of_state(job.state).is_some() {
             return Ok(job);
         }

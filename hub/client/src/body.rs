@@ -1,7 +1,7 @@
-//! Response bodies: parsed into the types of `forge-api`, but printed by `-o json` as the hub sent them.
+//! Response bodies: parsed into the types of `forge-api`, and serialized again as the hub sent them.
 
-use crate::terminal::fail::{Failure, OTHER};
-use serde::de::{DeserializeOwned, Error};
+use crate::error::Error;
+use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use std::borrow::Borrow;
@@ -17,6 +17,14 @@ pub struct Body<T> {
 }
 
 impl<T> Body<T> {
+    pub(crate) fn new(json: Value) -> serde_json::Result<Body<T>>
+    where
+        T: DeserializeOwned,
+    {
+        Ok(Body { value: T::deserialize(&json)?, json })
+    }
+
+    /// Discards the JSON.
     pub fn into_inner(self) -> T {
         self.value
     }
@@ -50,14 +58,17 @@ impl<T> Serialize for Body<T> {
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for Body<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Body<T>, D::Error> {
-        let json = Value::deserialize(deserializer)?;
-        Ok(Body { value: T::deserialize(&json).map_err(D::Error::custom)?, json })
+        Body::new(Value::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
-pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(bytes)
-        .map_err(|error| Failure::new(OTHER, "invalid-response", format!("invalid response from the hub: {error}")))
+/// Deserializes a document from the hub.
+pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(bytes).map_err(invalid)
+}
+
+pub(crate) fn invalid(error: serde_json::Error) -> Error {
+    Error::InvalidResponse(error.to_string())
 }
 
 #[cfg(test)]
@@ -68,7 +79,7 @@ mod tests {
     #[test]
     fn unknown_fields_are_preserved() {
         let json = r#"{"size":2,"extra":[1],"healthy":3,"failure_tolerance":1}"#;
-        let quorum: Body<Quorum> = parse(json.as_bytes()).expect("valid body");
+        let quorum: Body<Quorum> = parse_json(json.as_bytes()).expect("valid body");
         assert_eq!(quorum.healthy, 3);
         assert_eq!(serde_json::json!(quorum).to_string(), json);
     }

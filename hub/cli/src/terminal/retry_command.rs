@@ -1,37 +1,10 @@
-//! Idempotency keys, which let a whole command be retried without applying any of its requests twice.
+//! The command line that repeats this command without applying any of its requests twice.
 
-use crate::terminal::output;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use super::output;
 
-/// The idempotency keys of one command. All are derived from the first, so reusing it reproduces them all.
-pub struct IdempotencyKeys {
-    first: String,
-    used: AtomicUsize,
-}
-
-impl IdempotencyKeys {
-    /// Starts from the value of `--idempotency-key`, or from a random key.
-    pub fn new(given: Option<String>) -> IdempotencyKeys {
-        let random = || forge_event::digest::hex(&rand::random::<[u8; 16]>());
-        IdempotencyKeys { first: given.unwrap_or_else(random), used: 0.into() }
-    }
-
-    pub fn first(&self) -> &str {
-        &self.first
-    }
-
-    /// Returns the key for the next request.
-    pub fn next(&self) -> String {
-        match self.used.fetch_add(1, Ordering::Relaxed) {
-            0 => self.first.clone(),
-            n => format!("{}.{n}", self.first),
-        }
-    }
-
-    /// Returns a command line that safely retries the current command.
-    pub fn retry_command(&self) -> String {
-        command_line(std::env::args().skip(1), &self.first)
-    }
+/// Returns the current command line with `idempotency_key`.
+pub fn retry_command(idempotency_key: &str) -> String {
+    command_line(std::env::args().skip(1), idempotency_key)
 }
 
 /// Rebuilds a command line, adding the idempotency key and removing the API key.
@@ -72,12 +45,5 @@ mod tests {
         );
         assert_eq!(line(&["submit", "--idempotency-key", "K"]), "forge submit --idempotency-key K");
         assert_eq!(line(&["run", "--", "sort", "--key", "2"]), "forge run --idempotency-key K -- sort --key 2");
-        let keys = IdempotencyKeys::new(Some("K".into()));
-        assert_eq!([keys.next(), keys.next(), keys.next()], ["K", "K.1", "K.2"]);
-    }
-
-    #[test]
-    fn random_keys_differ() {
-        assert_ne!(IdempotencyKeys::new(None).first(), IdempotencyKeys::new(None).first());
     }
 }

@@ -1,0 +1,45 @@
+//! Prints what the client reports while it works.
+
+use super::output::{self, Format};
+use forge_client::{Notice, Observer};
+use forge_event::Timestamp;
+use std::sync::{Once, OnceLock};
+
+/// Prints each kind of hint once and, if verbose, every retry.
+pub struct Notices {
+    format: Format,
+    verbose: bool,
+    hints: [Once; 3],
+    /// The log time that `--at` resolved to.
+    pub as_of: OnceLock<Timestamp>,
+}
+
+impl Notices {
+    pub fn new(format: Format, verbose: bool) -> Notices {
+        Notices { format, verbose, hints: [const { Once::new() }; 3], as_of: OnceLock::new() }
+    }
+
+    /// Suppresses hints, for commands that take over the terminal.
+    pub fn hide_hints(&self) {
+        self.hints.iter().for_each(|hint| hint.call_once(|| ()));
+    }
+}
+
+impl Observer for Notices {
+    fn notice(&self, notice: Notice<'_>) {
+        let [delayed, pruned, as_of] = &self.hints;
+        let (once, hint) = match notice {
+            Notice::Retrying { .. } if !self.verbose => return,
+            Notice::Retrying { node, cause } => return output::err(&format!("{node}: {cause}; retrying")),
+            Notice::Delayed { cause, remaining } => {
+                (delayed, format!("{cause}; retrying for {:.0} s", remaining.as_secs_f64()))
+            }
+            Notice::Pruned { index } => (pruned, format!("events up to {index} have been pruned and are not shown")),
+            Notice::AsOf { index, time } => {
+                self.as_of.get_or_init(|| time);
+                (as_of, format!("as of {time} (event {index})"))
+            }
+        };
+        once.call_once(|| output::hint(self.format, &hint));
+    }
+}

@@ -1,0 +1,256 @@
+//! Buffered requests. They fail over between the nodes, reusing one idempotency key for all retries.
+
+use crate::config::{Config, Notice};
+use crate::error::{Error, Result, cause_of, problem_of};
+use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
+use crate::request::{self, Request, Response};
+use forge_api::{Code, Problem};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use reqwest::{Certificate, Method, RequestBuilder};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for a response before reporting a delay.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
+/// Extra time for a response that the hub sends right at the deadline.
+const GRACE: Duration = Duration::from_millis(500);
+/// Request header that asks for the URLs of all nodes, and response header that lists them.
+const NODES: &str = "forge-nodes";
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// A client for one cluster and one API key.
+///
+/// Any call can fail with [`Error::Problem`], [`Error::Unavailable`] or [`Error::InvalidResponse`].
+pub struct Client {
+    pub(crate) config: Config,
+    http: reqwest::Client,
+    /// Index of the node to try first.
+    pub(crate) current: AtomicUsize,
+    discovered: Mutex<Vec<String>>,
+    project: OnceLock<String>,
+    deadline: OnceLock<Instant>,
+    idempotency_key: String,
+    write_count: AtomicUsize,
+}
+
+impl Client {
+    /// Creates a client, without connecting yet.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if there is no node, or a URL or the CA is invalid.
+    pub fn new(config: Config) -> Result<Client> {
+        if config.nodes.is_empty() {
+            return Err(Error::Config("no node to connect to".into()));
+        }
+        for url in &config.nodes {
+            reqwest::Url::parse(url).map_err(|e| Error::Config(format!("invalid URL `{url}`: {e}")))?;
+        }
+        // Fails only if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let builder = || {
+            let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).tls_backend_rustls();
+            builder.user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
+        };
+        let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
+        let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
+        // The system's root certificates may be missing.
+        let needs_system_roots = config.ca_pem.is_none() && config.nodes.iter().any(|url| url.starts_with("https:"));
+        let http = needs_system_roots.then(|| builder().build().ok()).flatten();
+        let random_key = || format!("{:032x}", rand::random::<u128>());
+        Ok(Client {
+            http: http.map_or_else(|| builder().tls_certs_only(ca).build(), Ok).map_err(invalid_ca)?,
+            current: 0.into(),
+            discovered: Mutex::default(),
+            project: OnceLock::new(),
+            deadline: OnceLock::new(),
+            idempotency_key: config.idempotency_key.clone().unwrap_or_else(random_key),
+            write_count: 0.into(),
+            config,
+        })
+    }
+
+    /// Sets one deadline for all remaining buffered requests. Only the first deadline takes effect.
+    pub fn set_timeout(&self, limit: Option<Duration>) {
+        if let Some(limit) = limit {
+            let _ = self.deadline.set(Instant::now() + limit);
+        }
+    }
+
+    /// Returns the deadline from [`Client::set_timeout`].
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline.get().copied()
+    }
+
+    /// Makes the remaining requests in `project`, unless a project is already selected.
+    pub fn select_project(&self, project: &str) {
+        self.project.get_or_init(|| project.into());
+    }
+
+    /// Returns the node URLs most recently advertised by the cluster.
+    pub fn discovered(&self) -> Vec<String> {
+        self.discovered.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the base URL of the last node that responded.
+    pub fn current_node(&self) -> &str {
+        &self.config.nodes[self.current.load(Ordering::Relaxed)]
+    }
+
+    /// Returns [`Config::idempotency_key`], or the random key that stands in for it.
+    pub fn idempotency_key(&self) -> &str {
+        &self.idempotency_key
+    }
+
+    /// Builds an authenticated request to `node`, without any timeout or retry.
+    pub fn raw_request(&self, node: &str, method: Method, path: &str) -> RequestBuilder {
+        // Blobs are immutable, so they have no past.
+        let at = self.config.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
+        let url = request::path(&format!("{node}{path}"), &[("project", self.project.get().cloned()), ("at", at)]);
+        // A key that cannot be a header is left out, so that the hub reports it as missing.
+        let key = self.config.key.iter().filter(|key| !key.contains(char::is_control));
+        key.fold(self.http.request(method, url), RequestBuilder::bearer_auth)
+    }
+
+    /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
+    pub fn send(&self, mut request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            let needs_key = matches!(request.method, Method::POST | Method::PUT) && request.idempotency_key.is_none();
+            if needs_key {
+                request.idempotency_key = Some(match self.write_count.fetch_add(1, Ordering::Relaxed) {
+                    0 => self.idempotency_key.clone(),
+                    count => format!("{}.{count}", self.idempotency_key),
+                });
+            }
+            let mut failed = FailedAttempts::default();
+            match self.try_nodes(&request, &mut failed).await {
+                Some(Err(problem)) if problem.code == Code::Internal => failed.add_problem(problem),
+                Some(answer) => return answer.map_err(Error::Problem),
+                None => {}
+            }
+            failed.is_outcome_unknown &= request.method != Method::GET;
+            failed.idempotency_key = (needs_key && failed.is_outcome_unknown).then(|| self.idempotency_key.clone());
+            Err(Error::Unavailable(failed.into()))
+        })
+    }
+
+    async fn try_nodes(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
+        let (started, mut backoff) = (Instant::now(), BACKOFF_MIN);
+        loop {
+            let round = self.round(request, failed);
+            let answer = match self.deadline() {
+                Some(deadline) => tokio::time::timeout_at(deadline + GRACE, round).await.unwrap_or(None),
+                None => round.await,
+            };
+            let limit = if failed.problem.is_none() { self.config.timeouts.unreachable } else { Duration::MAX };
+            let remaining = self.time_until(started + request.retry_for.min(limit));
+            if answer.is_some() || backoff >= remaining || failed.is_permanent() {
+                return answer;
+            }
+            self.explain_delay(failed, 0, remaining);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Tries each node once, moving on when one fails or is slow. Returns `None` if another round might succeed.
+    async fn round(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
+        let Config { nodes, timeouts, .. } = &self.config;
+        // A DELETE has no idempotency key, so it is not hedged: two nodes could both apply it.
+        let hedge_after = if request.method == Method::DELETE { timeouts.attempt } else { timeouts.hedge_after };
+        let first = self.current.load(Ordering::Relaxed);
+        let mut untried = (first..nodes.len()).chain(0..first).peekable();
+        let mut attempts = FuturesUnordered::new();
+        let mut delay = std::pin::pin!(tokio::time::sleep(EXPLAIN_AFTER + request.wait));
+        let mut next_at = Instant::now();
+        loop {
+            if let Some(at) = untried.next_if(|_| Instant::now() >= next_at) {
+                next_at = Instant::now() + hedge_after + request.wait;
+                failed.add_no_response(&nodes[at], TIMEOUT_CAUSE.into(), false);
+                attempts.push(async move { (at, self.attempt(&nodes[at], request).await) });
+            }
+            let (at, result) = tokio::select! { biased;
+                Some(result) = attempts.next() => result,
+                () = tokio::time::sleep_until(next_at), if untried.peek().is_some() => continue,
+                () = &mut delay, if !delay.is_elapsed() && !attempts.is_empty() => {
+                    self.explain_delay(failed, attempts.len(), self.time_until(Instant::now() + request.retry_for));
+                    continue;
+                }
+                else => return None,
+            };
+            next_at = Instant::now();
+            let node = &nodes[at];
+            match result {
+                Ok(Ok(response)) => {
+                    self.current.store(at, Ordering::Relaxed);
+                    self.read_headers(&response);
+                    return Some(Ok(response));
+                }
+                Ok(Err(problem)) if problem.code.retryable() && problem.code != Code::Internal => {
+                    self.notify(Notice::Retrying { node, cause: &problem.to_string() });
+                    failed.no_response.remove(node);
+                    failed.add_problem(problem);
+                }
+                Ok(answer) => return Some(answer),
+                Err(error) => {
+                    let cause = cause_of(&error);
+                    self.notify(Notice::Retrying { node, cause: &cause });
+                    failed.add_no_response(node, cause, !error.is_connect() && request.idempotency_key.is_some());
+                }
+            }
+        }
+    }
+
+    async fn attempt(&self, node: &str, request: &Request) -> reqwest::Result<Answer> {
+        let mut http = self.raw_request(node, request.method.clone(), &request.path).header(NODES, "?");
+        if let Some(body) = &request.body {
+            http = http.json(body);
+        }
+        for (name, value) in [("if-match", &request.if_match), ("idempotency-key", &request.idempotency_key)] {
+            http = value.iter().fold(http, |http, value| http.header(name, value));
+        }
+        match http.timeout(self.config.timeouts.attempt + request.wait).send().await? {
+            response if response.status().is_success() => Response::read(response).await.map(Ok),
+            response => Ok(Err(problem_of(response).await)),
+        }
+    }
+
+    fn read_headers(&self, response: &Response) {
+        if let Some(nodes) = response.header(NODES) {
+            let nodes = nodes.split(',').map(|url| url.trim().to_owned()).collect();
+            *self.discovered.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
+        }
+        let number = |name| response.header(name)?.parse().ok();
+        if let Some(index) = number("forge-pruned-index") {
+            self.notify(Notice::Pruned { index });
+        }
+        let time = response.header("forge-log-time").map(forge_api::text::time);
+        if let (Some(index), Some(Ok(time))) = (number("forge-log-index"), time) {
+            self.notify(Notice::AsOf { index, time });
+        }
+    }
+
+    /// Returns the time until `end` or the deadline, whichever is first.
+    fn time_until(&self, end: Instant) -> Duration {
+        self.deadline().map_or(end, |deadline| deadline.min(end)).saturating_duration_since(Instant::now())
+    }
+
+    /// Reports why there is no response yet. `pending` is the number of attempts still in flight.
+    fn explain_delay(&self, failed: &FailedAttempts, pending: usize, remaining: Duration) {
+        if let Some(cause) = &failed.summary(self.config.nodes.len(), pending) {
+            self.notify(Notice::Delayed { cause, remaining });
+        }
+    }
+
+    pub(crate) fn notify(&self, notice: Notice<'_>) {
+        self.config.observer.iter().for_each(|observer| observer.notice(notice));
+    }
+}
+
+/// What a node has responded.
+type Answer = std::result::Result<Response, Problem>;

@@ -1,0 +1,59 @@
+//! The settings of a client, and what it reports while it works.
+
+use forge_event::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Where a cluster is, and how to talk to it.
+#[derive(Clone, Default)]
+pub struct Config {
+    /// Base URLs of the nodes, in order of preference.
+    pub nodes: Vec<String>,
+    /// The only CA to trust. Without one, the system's root certificates are used.
+    pub ca_pem: Option<Vec<u8>>,
+    /// The API key.
+    pub key: Option<String>,
+    /// An event index or a time, to read the state as it was then.
+    pub at: Option<String>,
+    /// The key from which those of all writes are derived, so that a sequence of writes can be repeated safely.
+    /// Random by default.
+    pub idempotency_key: Option<String>,
+    pub timeouts: Timeouts,
+    pub observer: Option<Arc<dyn Observer>>,
+}
+
+/// How long to wait for a node. The wait of a long poll is added. The default suits a person at a terminal.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// Timeout for one attempt.
+    pub attempt: Duration,
+    /// How long to wait before sending the same request to the next node as well.
+    pub hedge_after: Duration,
+    /// How long a request is retried when no node responds at all.
+    pub unreachable: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Timeouts {
+        let [attempt, hedge_after, unreachable] = [15_000, 500, 5_000].map(Duration::from_millis);
+        Timeouts { attempt, hedge_after, unreachable }
+    }
+}
+
+/// Receives notices. The same one may arrive many times.
+pub trait Observer: Send + Sync {
+    fn notice(&self, notice: Notice<'_>);
+}
+
+/// Something that a user may want to know, although no call has failed.
+#[derive(Clone, Copy, Debug)]
+pub enum Notice<'a> {
+    /// An attempt has failed, and another will follow.
+    Retrying { node: &'a str, cause: &'a str },
+    /// There is no response yet, and the request will be retried for `remaining`.
+    Delayed { cause: &'a str, remaining: Duration },
+    /// A response lacks the events up to `index`, because they have been pruned.
+    Pruned { index: u64 },
+    /// The point in the log that [`Config::at`] resolved to.
+    AsOf { index: u64, time: Timestamp },
+}

@@ -1,0 +1,106 @@
+//! Server-sent events.
+
+use crate::body::{Body, parse_json};
+use crate::client::Client;
+use crate::config::Notice;
+use crate::error::{Error, Result};
+use crate::transfer::ByteStream;
+use bytes::Bytes;
+use forge_api::event::CloudEvent;
+use futures::TryStreamExt;
+use serde::de::DeserializeOwned;
+use std::time::Duration;
+
+/// The hub sends a heartbeat every 15 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+const RECONNECT_AFTER: Duration = Duration::from_millis(200);
+/// Far more than the JSON of the largest event.
+const FRAME_BYTES_MAX: usize = 64 << 20;
+
+/// One event of a stream.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Frame {
+    /// The log index, if this is a log event.
+    pub id: Option<u64>,
+    pub event: String,
+    pub data: String,
+}
+
+impl Frame {
+    /// Deserializes the data.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        parse_json(self.data.as_bytes())
+    }
+}
+
+/// The frames of one response.
+pub struct EventStream {
+    chunks: ByteStream,
+    unread: Bytes,
+    /// The start of the next frame.
+    partial: Vec<u8>,
+}
+
+impl EventStream {
+    /// Reads frames from the body of a response.
+    pub fn new(chunks: ByteStream) -> EventStream {
+        EventStream { chunks, unread: Bytes::new(), partial: Vec::new() }
+    }
+
+    /// Returns the next frame, skipping comments, or `None` at the end of the response.
+    pub async fn next(&mut self) -> Result<Option<Frame>> {
+        while self.partial.len() <= FRAME_BYTES_MAX {
+            if self.unread.is_empty() {
+                let Some(chunk) = self.chunks.try_next().await? else { return Ok(None) };
+                self.unread = chunk;
+            }
+            let line = self.unread.iter().position(|byte| *byte == b'\n').map_or(self.unread.len(), |end| end + 1);
+            self.partial.extend_from_slice(&self.unread.split_to(line));
+            if self.partial.ends_with(b"\n\n")
+                && let Some(frame) = frame(&std::mem::take(&mut self.partial))
+            {
+                return Ok(Some(frame));
+            }
+        }
+        Err(Error::InvalidResponse(format!("an event exceeds {FRAME_BYTES_MAX} bytes")))
+    }
+}
+
+fn frame(block: &[u8]) -> Option<Frame> {
+    let mut frame = Frame::default();
+    for line in String::from_utf8_lossy(block).lines() {
+        match line.split_once(':').map(|(name, value)| (name, value.trim_start())) {
+            Some(("id", id)) => frame.id = id.parse().ok(),
+            Some(("event", event)) => event.clone_into(&mut frame.event),
+            Some(("data", data)) => frame.data.push_str(data),
+            _ => {}
+        }
+    }
+    (!frame.data.is_empty() || !frame.event.is_empty()).then_some(frame)
+}
+
+impl Client {
+    /// Passes each event at `path` to `handle` until the hub ends the stream. Resumes if the connection drops.
+    pub async fn follow(&self, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> Result<()> {
+        let mut last: Option<String> = None;
+        loop {
+            let mut headers = vec![("accept", "text/event-stream")];
+            headers.extend(last.as_deref().map(|id| ("last-event-id", id)));
+            let mut frames = EventStream::new(self.stream(path, &headers, IDLE_TIMEOUT).await?);
+            loop {
+                let frame = match frames.next().await {
+                    Ok(Some(frame)) if frame.event == "end" => return Ok(()),
+                    Ok(Some(frame)) if frame.event != "bye" => frame,
+                    Ok(_) | Err(Error::ConnectionLost(_)) => break,
+                    Err(error) => return Err(error),
+                };
+                if let Ok(event) = frame.json() {
+                    last = frame.id.map(|id| id.to_string()).or(last);
+                    handle(&event);
+                }
+            }
+            self.notify(Notice::Retrying { node: self.current_node(), cause: "connection lost" });
+            tokio::time::sleep(RECONNECT_AFTER).await;
+        }
+    }
+}

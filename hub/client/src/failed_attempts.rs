@@ -1,0 +1,155 @@
+//! Collects the failed attempts of one request, and summarizes them as a single error.
+
+use forge_api::{Code, Problem};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The cause recorded for a node that has not responded yet.
+pub const TIMEOUT_CAUSE: &str = "timed out";
+
+/// What the nodes made of a request that has not succeeded.
+#[derive(Debug, Default)]
+pub struct FailedAttempts {
+    /// The most informative problem so far.
+    pub problem: Option<Problem>,
+    /// The latest connection error of each unresponsive node, by URL.
+    pub no_response: BTreeMap<String, String>,
+    /// Whether any attempt may have been applied.
+    pub is_outcome_unknown: bool,
+    /// The client's idempotency key, if it makes repeating a write with an unknown outcome safe.
+    pub idempotency_key: Option<String>,
+}
+
+impl FailedAttempts {
+    pub(crate) fn add_problem(&mut self, problem: Problem) {
+        // A problem with the request is more useful than a missing leader, which is more useful than one node's state.
+        let rank = |problem: &Problem| match problem.code {
+            Code::Draining | Code::ReplicaBehind => 0,
+            Code::NoLeader => 1,
+            _ => 2,
+        };
+        self.is_outcome_unknown |= problem.code.outcome() == "unknown";
+        if self.problem.as_ref().is_none_or(|before| rank(&problem) >= rank(before)) {
+            self.problem = Some(problem);
+        }
+    }
+
+    pub(crate) fn add_no_response(&mut self, url: &str, cause: String, unknown: bool) {
+        self.is_outcome_unknown |= unknown;
+        self.no_response.insert(url.to_owned(), cause);
+    }
+
+    /// Returns whether every node failed because of a misconfigured URL or certificate, so retrying is pointless.
+    pub(crate) fn is_permanent(&self) -> bool {
+        self.problem.is_none()
+            && !self.no_response.is_empty()
+            && self.no_response.values().all(|cause| Misconfiguration::of(cause).is_some())
+    }
+
+    /// Describes why there is no response yet, or returns `None` if no node has failed. `pending` is the number of
+    /// attempts still in flight.
+    pub(crate) fn summary(&self, nodes: usize, pending: usize) -> Option<String> {
+        let missing = self.no_response.len().saturating_sub(pending);
+        // The remaining nodes cannot form a quorum, even if they have not reported that yet.
+        let no_majority = missing < nodes && missing * 2 > nodes;
+        let missing = (missing > 0).then(|| format!("{missing} of {nodes} nodes unreachable"));
+        let problem = match &self.problem {
+            Some(problem) if problem.code != Code::NoLeader => Some(problem.detail.clone()),
+            Some(_) => Some("no leader".to_owned()),
+            None => no_majority.then(|| "no leader".to_owned()),
+        };
+        match (problem, missing) {
+            (Some(problem), Some(missing)) => Some(format!("{problem}: {missing}")),
+            (problem, missing) => problem.or(missing),
+        }
+    }
+
+    /// Returns a node whose URL or certificate is wrong, unless another has responded.
+    pub fn misconfiguration(&self) -> Option<(&str, Misconfiguration)> {
+        let wrong = self.no_response.iter().find_map(|(url, cause)| Some((&**url, Misconfiguration::of(cause)?)));
+        wrong.filter(|_| self.problem.is_none())
+    }
+
+    /// Returns whether a node has reported that there is no leader, or most are down and the rest timed out.
+    pub fn is_leaderless(&self) -> bool {
+        match &self.problem {
+            Some(problem) => problem.code == Code::NoLeader,
+            None => self.misconfiguration().is_none() && (1..self.no_response.len()).contains(&(2 * self.timed_out())),
+        }
+    }
+
+    fn timed_out(&self) -> usize {
+        self.no_response.values().filter(|cause| *cause == TIMEOUT_CAUSE).count()
+    }
+}
+
+impl fmt::Display for FailedAttempts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let each = self.no_response.iter().map(|(url, cause)| format!("{url}: {cause}")).collect::<Vec<_>>().join("; ");
+        match (&self.problem, self.misconfiguration()) {
+            (Some(problem), _) => problem.fmt(f),
+            (_, Some((url, why))) => write!(f, "cannot connect to {url}: {why}"),
+            _ if self.is_leaderless() => {
+                write!(f, "{} ({each})", self.summary(self.no_response.len(), self.timed_out()).unwrap_or_default())
+            }
+            _ => write!(f, "could not reach the hub: {each}"),
+        }
+    }
+}
+
+/// A mistake in a URL or certificate, which no retry will fix.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Misconfiguration {
+    #[error("the server certificate is not signed by a trusted CA")]
+    UntrustedCa,
+    #[error("the server certificate is not valid for this host name")]
+    WrongHostName,
+    #[error("the server requires TLS")]
+    TlsRequired,
+    #[error("the server does not use TLS")]
+    TlsUnsupported,
+}
+
+impl Misconfiguration {
+    /// `reqwest` exposes these cases only through its error messages.
+    fn of(cause: &str) -> Option<Misconfiguration> {
+        let known = [
+            ("UnknownIssuer", Self::UntrustedCa),
+            ("certificate not valid for name", Self::WrongHostName),
+            ("invalid HTTP version parsed", Self::TlsRequired),
+            ("InvalidContentType", Self::TlsUnsupported),
+        ];
+        known.into_iter().find(|(pattern, _)| cause.contains(pattern)).map(|(_, found)| found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_leader_takes_precedence_over_unreachable_nodes() {
+        let mut failed = FailedAttempts::default();
+        failed.add_no_response("https://a", "connection refused".into(), false);
+        assert_eq!(failed.summary(3, 0).as_deref(), Some("1 of 3 nodes unreachable"));
+        failed.add_problem(Problem::new(Code::NoLeader, "no leader is known"));
+        failed.add_no_response("https://b", "connection refused".into(), false);
+        failed.add_no_response("https://c", TIMEOUT_CAUSE.into(), false);
+        assert_eq!(failed.summary(3, 1).as_deref(), Some("no leader: 2 of 3 nodes unreachable"));
+        assert!(failed.is_leaderless(), "{failed}");
+    }
+
+    #[test]
+    fn timeout_with_majority_down_is_reported_as_no_leader() {
+        let is_leaderless = |causes: &[&str]| {
+            let mut failed = FailedAttempts::default();
+            for (at, cause) in causes.iter().enumerate() {
+                failed.add_no_response(&format!("https://n{at}"), (*cause).into(), false);
+            }
+            failed.is_leaderless()
+        };
+        assert!(is_leaderless(&["connection refused", TIMEOUT_CAUSE, "connection refused"]));
+        assert!(!is_leaderless(&["connection refused", TIMEOUT_CAUSE, TIMEOUT_CAUSE]));
+        assert!(!is_leaderless(&["connection refused"; 3]));
+    }
+}

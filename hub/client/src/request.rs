@@ -1,0 +1,119 @@
+//! Buffered requests and responses.
+
+use crate::body::parse_json;
+use crate::error::Result;
+use bytes::Bytes;
+use reqwest::Method;
+use reqwest::header::HeaderMap;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// How long a request is retried by default.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// A request that can be sent to any node.
+pub struct Request {
+    pub method: Method,
+    /// Path and query.
+    pub path: String,
+    pub body: Option<Value>,
+    /// How long the hub may hold a long poll.
+    pub wait: Duration,
+    /// ETag of the version that a PUT replaces.
+    pub if_match: Option<String>,
+    /// Replaces the client's next idempotency key, for a write that must not depend on earlier ones.
+    pub idempotency_key: Option<String>,
+    /// How long to retry on transient errors.
+    pub retry_for: Duration,
+}
+
+impl Request {
+    pub fn get(path: impl Into<String>) -> Request {
+        Request {
+            method: Method::GET,
+            path: path.into(),
+            body: None,
+            wait: Duration::ZERO,
+            if_match: None,
+            idempotency_key: None,
+            retry_for: RETRY_FOR,
+        }
+    }
+
+    pub fn post(path: impl Into<String>, body: &impl Serialize) -> Request {
+        Request { method: Method::POST, body: Some(json!(body)), ..Request::get(path) }
+    }
+
+    pub fn put(path: impl Into<String>, body: &impl Serialize) -> Request {
+        Request { method: Method::PUT, ..Request::post(path, body) }
+    }
+
+    pub fn patch(path: impl Into<String>, body: &impl Serialize) -> Request {
+        Request { method: Method::PATCH, ..Request::post(path, body) }
+    }
+
+    pub fn delete(path: impl Into<String>) -> Request {
+        Request { method: Method::DELETE, ..Request::get(path) }
+    }
+}
+
+/// A response with its whole body.
+#[derive(Clone, Debug)]
+pub struct Response {
+    pub status: u16,
+    pub headers: HeaderMap,
+    pub bytes: Bytes,
+}
+
+impl Response {
+    /// Reads a response to its end, whatever its status.
+    pub async fn read(response: reqwest::Response) -> reqwest::Result<Response> {
+        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        Ok(Response { status, headers, bytes: response.bytes().await? })
+    }
+
+    /// Deserializes the body.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        parse_json(&self.bytes)
+    }
+
+    /// Returns a header, if it is present and ASCII.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+}
+
+/// Percent-encodes a query value.
+pub fn encode(text: &str) -> String {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'~' | b',' | b'*');
+    text.bytes().map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
+}
+
+/// Appends the parameters that are set to the query of `path`.
+pub fn path(path: &str, parameters: &[(impl AsRef<str>, Option<String>)]) -> String {
+    let given =
+        parameters.iter().filter_map(|(name, value)| Some(format!("{}={}", name.as_ref(), encode(value.as_ref()?))));
+    let query = given.collect::<Vec<_>>().join("&");
+    match (query.is_empty(), path.contains('?')) {
+        (true, _) => path.into(),
+        (false, true) => format!("{path}&{query}"),
+        (false, false) => format!("{path}?{query}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unset_parameters_are_omitted() {
+        assert_eq!(path("/v1/jobs", &[("state", None)]), "/v1/jobs");
+        assert_eq!(path("/v1/jobs?order=desc", &[("limit", Some("1".into()))]), "/v1/jobs?order=desc&limit=1");
+        assert_eq!(
+            path("/v1/jobs", &[("state", Some("a b".into())), ("kind", Some("null".into()))]),
+            "/v1/jobs?state=a%20b&kind=null"
+        );
+    }
+}

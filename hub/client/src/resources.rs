@@ -1,0 +1,78 @@
+//! Calls with the types of `forge-api`.
+
+use crate::body::{Body, invalid};
+use crate::client::Client;
+use crate::error::Result;
+use crate::request::{self, Request};
+use forge_api::job::Job;
+use forge_api::page::{LIMIT_MAX, Page};
+use reqwest::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::time::Duration;
+
+impl Client {
+    /// Like [`Client::send`], but deserializes the response.
+    pub async fn json<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
+        self.send(request).await?.json()
+    }
+
+    /// Reads the resource at `path`.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> impl Future<Output = Result<T>> {
+        self.json(Request::get(path))
+    }
+
+    /// Posts `body` to `path`. It is applied at most once.
+    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> impl Future<Output = Result<T>> {
+        self.json(Request::post(path, body))
+    }
+
+    /// Fetches up to `count` items of the list at `path`, following page tokens, and returns them as one page.
+    pub async fn list<T: DeserializeOwned>(&self, path: &str, count: usize) -> Result<Page<Body<T>>> {
+        let Page { data, next_page_token, as_of_index } = self.list_json(path, count).await?;
+        let data = data.into_iter().map(Body::new).collect::<serde_json::Result<_>>().map_err(invalid)?;
+        Ok(Page { data, next_page_token, as_of_index })
+    }
+
+    async fn list_json(&self, path: &str, count: usize) -> Result<Page<Value>> {
+        let fetch = |remaining: usize, token: Option<String>| {
+            let limit = remaining.clamp(1, LIMIT_MAX).to_string();
+            let path = request::path(path, &[("limit", Some(limit)), ("page_token", token)]);
+            self.json::<Page<Value>>(Request::get(path))
+        };
+        let mut page = fetch(count, None).await?;
+        while page.next_page_token.is_some() && page.data.len() < count {
+            let next = fetch(count - page.data.len(), page.next_page_token).await?;
+            page.data.extend(next.data);
+            page.next_page_token = next.next_page_token;
+        }
+        page.data.truncate(count);
+        Ok(page)
+    }
+
+    /// Submits a job and returns its ID.
+    pub async fn submit(&self, job: impl Serialize) -> Result<String> {
+        Ok(self.post::<Body<Job>>("/v1/jobs", &job).await?.into_inner().id)
+    }
+
+    /// Returns a job as soon as it has finished, or as it is after `wait`.
+    pub async fn poll_job(&self, id: &str, wait: Duration) -> Result<Body<Job>> {
+        let path = match wait.is_zero() {
+            true => format!("/v1/jobs/{id}"),
+            false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),
+        };
+        self.json(Request { wait, ..Request::get(path) }).await
+    }
+
+    /// Allows a provider's agents to run a project's commands.
+    pub async fn allow_provider(&self, project: &str, provider: &str) -> Result<()> {
+        let path = format!("/v1/projects/{project}/providers/{provider}");
+        self.send(Request { method: Method::PUT, ..Request::get(path) }).await.map(drop)
+    }
+
+    /// Returns the whole log in the archive format. Use [`Client::stream`] for one that may not fit in memory.
+    pub async fn export_log(&self) -> Result<Vec<u8>> {
+        Ok(self.send(Request::get("/v1/log/export?format=forge")).await?.bytes.into())
+    }
+}

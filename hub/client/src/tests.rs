@@ -1,0 +1,94 @@
+//! Failover and resumption, against nodes that follow a script.
+
+use crate::{Client, Config, Error, EventStream, Frame, Request};
+use forge_event::Digest;
+use futures::StreamExt;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+/// Starts a node that sends one response on each connection. The task returns the heads of the requests.
+async fn node(responses: &'static [&'static str]) -> (String, JoinHandle<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let serve = async move {
+        let mut heads = Vec::new();
+        for response in responses {
+            let (mut socket, mut head) = (BufReader::new(listener.accept().await.expect("a client").0), String::new());
+            while socket.read_line(&mut head).await.expect("a request") > 2 {}
+            socket.write_all(response.as_bytes()).await.expect("an open connection");
+            heads.push(head);
+        }
+        heads
+    };
+    (url, tokio::spawn(serve))
+}
+
+const OK: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 3\r\n\r\ndef";
+
+fn client(nodes: Vec<String>) -> Client {
+    let mut config = Config { nodes, idempotency_key: Some("K".into()), ..Config::default() };
+    config.timeouts.hedge_after = config.timeouts.attempt;
+    Client::new(config).expect("a valid configuration")
+}
+
+fn write() -> Request {
+    Request { method: reqwest::Method::POST, retry_for: Duration::ZERO, ..Request::get("/") }
+}
+
+#[tokio::test]
+async fn retry_reuses_its_idempotency_key_and_the_next_write_does_not() {
+    let ((first, dropped), (second, served)) = (node(&[""]).await, node(&[OK, OK]).await);
+    let client = client(vec![first, second]);
+    for _ in 0..2 {
+        client.send(write()).await.expect("the second node responds");
+    }
+    let heads = [dropped.await.expect("a head"), served.await.expect("two heads")].concat().concat();
+    let keys: Vec<_> = heads.lines().filter_map(|line| line.strip_prefix("idempotency-key: ")).collect();
+    assert_eq!(keys, ["K", "K", "K.1"]);
+}
+
+#[tokio::test]
+async fn only_an_unanswered_write_has_an_unknown_outcome() {
+    for (request, key) in [(write(), Some("K")), (Request { method: reqwest::Method::GET, ..write() }, None)] {
+        let result = client(vec![node(&[""]).await.0]).send(request).await;
+        let Err(Error::Unavailable(failed)) = result else { panic!("{result:?}") };
+        assert_eq!((failed.is_outcome_unknown, failed.idempotency_key.as_deref()), (key.is_some(), key));
+    }
+}
+
+#[test]
+fn default_idempotency_keys_differ() {
+    let new = || Client::new(Config { nodes: vec!["http://hub".into()], ..Config::default() }).expect("a client");
+    assert_ne!(new().idempotency_key(), new().idempotency_key());
+}
+
+#[tokio::test]
+async fn download_resumes_on_the_next_node_and_a_wrong_one_leaves_no_file() {
+    let (first, _) = node(&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nabc"]).await;
+    let (second, served) = node(&[OK, OK]).await;
+    let (client, digest) = (client(vec![first, second]), Digest::of(b"abcdef"));
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("right");
+    client.get_blob(&digest, &file).await.expect("both halves");
+    assert_eq!(std::fs::read(&file).expect("the file"), b"abcdef");
+
+    let wrong = client.get_blob(&digest, &directory.path().join("wrong")).await;
+    assert!(matches!(wrong, Err(Error::DigestMismatch(_))), "{wrong:?}");
+    assert_eq!(directory.path().read_dir().expect("a listing").count(), 1);
+    let heads = served.await.expect("two heads");
+    assert!(heads[0].contains("range: bytes=3-"), "{heads:?}");
+}
+
+#[tokio::test]
+async fn frames_do_not_depend_on_where_chunks_end() {
+    let body = ": heartbeat\n\nid: 7\nevent: job\ndata: é\n\nevent: end\n\ndata: cut".as_bytes();
+    let first = Frame { id: Some(7), event: "job".into(), data: "é".into() };
+    for size in 1..=body.len() {
+        let mut frames = EventStream::new(futures::stream::iter(body.chunks(size)).map(|c| Ok(c.into())).boxed());
+        for expected in [Some(first.clone()), Some(Frame { event: "end".into(), ..Frame::default() }), None] {
+            assert_eq!(frames.next().await.expect("no error"), expected, "chunks of {size}");
+        }
+    }
+}
