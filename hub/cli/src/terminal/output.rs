@@ -228,14 +228,24 @@ fn visible<T>(format: Format, columns: &[Column<T>]) -> impl Iterator<Item = &Co
 
 /// Prints a list. `-o json` prints `document`, the response that contains `rows`.
 pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize + Borrow<T>], columns: &[Column<T>]) {
-    let headings = visible(format, columns).map(|column| column.heading);
-    let cells = rows.iter().map(|row| visible(format, columns).map(move |column| column.cell(format, row.borrow())));
+    let cells = |row: &T| visible(format, columns).map(|column| column.cell(format, row)).collect();
+    match format {
+        Format::Json => json(document),
+        Format::Ndjson => rows.iter().for_each(json),
+        _ => {
+            let headings = visible(format, columns).map(|column| column.heading).collect();
+            print_cells(format, headings, &mut rows.iter().map(|row| cells(row.borrow())));
+        }
+    }
+}
+
+/// The part of [`list`] that is compiled only once.
+fn print_cells(format: Format, headings: Vec<&str>, rows: &mut dyn Iterator<Item = Vec<String>>) {
+    let (headings, cells) = (headings.into_iter(), rows.map(Vec::into_iter));
     let lines: Vec<String> = match format {
-        Format::Json => return json(document),
-        Format::Ndjson => return rows.iter().for_each(json),
         Format::Id => cells.filter_map(|mut cells| cells.next()).collect(),
         Format::Csv => return out(&(csv::line(headings.map(str::to_lowercase)) + &join(cells, "", csv::line))),
-        Format::Table | Format::Wide => table_lines(headings, cells),
+        _ => table_lines(headings, cells),
     };
     out(&lines.iter().map(|line| format!("{line}\n")).collect::<String>());
 }
@@ -292,10 +302,14 @@ pub const NONE: &str = "—";
 
 /// Formats a value as it appears in the REST API, but without quotes and brackets.
 pub fn text(value: &impl Serialize) -> String {
-    match to_json(value) {
+    text_of(to_json(value))
+}
+
+fn text_of(value: Value) -> String {
+    match value {
         Value::Null => NONE.into(),
         Value::String(text) => text,
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
+        Value::Array(items) => join(items, ",", text_of),
         other => other.to_string(),
     }
 }
