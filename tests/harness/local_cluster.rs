@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::pause::PAUSED;
 use anyhow::Result;
 use forge_agent::{EnrolError, Enrolled};
-use forge_local_cluster::{LocalCluster as Cluster, Process, Program};
+use forge_local_cluster::{Executable, LocalCluster as Cluster, Process};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -32,7 +32,7 @@ fn expect_ok<T>(result: Result<T>) -> T {
 }
 
 /// Locates `forge-test-process` in `target/<profile>`, one level above the test binaries.
-fn program(mut environment: Vec<(String, String)>) -> Program {
+fn program(mut environment: Vec<(String, String)>) -> Executable {
     let test = std::env::current_exe().expect("path of the test binary");
     let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
     let path = dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX));
@@ -40,7 +40,7 @@ fn program(mut environment: Vec<(String, String)>) -> Program {
     forge_agent::runner::use_program(&path);
     let (name, value) = forge_test_support::raft_multiplier();
     environment.push((name.into(), value.into()));
-    Program { path, environment }
+    Executable { path, environment }
 }
 
 impl LocalCluster {

@@ -14,7 +14,7 @@ mod tests;
 
 use arguments::{kind_help, spec_arguments};
 use clap::{FromArgMatches, Parser};
-use commands::args::{Cli, Command};
+use commands::args::{Cli, TopLevel};
 use commands::help;
 use commands::job::Verb;
 use commands::local::{AgentVerb, HubVerb};
@@ -28,7 +28,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Returns the help for a job kind if the command line, without its help flag, submits or plans a job of that kind.
 fn help_of_kind() -> Option<String> {
     let cli = Cli::try_parse_from(std::env::args_os().filter(|word| word != "--help" && word != "-h")).ok()?;
-    let (Command::Submit(request) | Command::Job(Verb::Submit(request) | Verb::Plan(request))) = cli.command else {
+    let (TopLevel::Submit(request) | TopLevel::Job(Verb::Submit(request) | Verb::Plan(request))) = cli.command else {
         return None;
     };
     Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))
@@ -58,11 +58,11 @@ fn main() -> ExitCode {
     output::set_color(cli.global.color);
     let is_daemon = matches!(
         cli.command,
-        Command::Hub(HubVerb::Run { .. }) | Command::Agent(AgentVerb::Run { .. }) | Command::Dev(_)
+        TopLevel::Hub(HubVerb::Run { .. }) | TopLevel::Agent(AgentVerb::Run { .. }) | TopLevel::Dev(_)
     );
     let _output = is_daemon.then(stdio::detach);
     let format = cli.global.output;
-    let is_single_run = matches!(&cli.command, Command::Run(options) if options.is_single());
+    let is_single_run = matches!(&cli.command, TopLevel::Run(options) if options.is_single());
     match commands::run(cli) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {

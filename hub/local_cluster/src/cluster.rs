@@ -1,6 +1,6 @@
 //! Lifecycle of the nodes and agents of a local cluster.
 
-use crate::{Process, Program, WAIT, wait_until};
+use crate::{Executable, Process, WAIT, wait_until};
 use anyhow::{Context, Result, anyhow};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::cluster::{Cluster, MemberRole, MemberState};
@@ -25,11 +25,11 @@ const LAG_MAX: u64 = 200;
 /// # Examples
 ///
 /// ```no_run
-/// use forge_local_cluster::{LocalCluster, Program, WAIT, wait_for_success};
+/// use forge_local_cluster::{LocalCluster, Executable, WAIT, wait_for_success};
 /// use serde_json::json;
 ///
 /// # async fn example() -> anyhow::Result<()> {
-/// let forge = Program { path: "target/debug/forge".into(), environment: Vec::new() };
+/// let forge = Executable { path: "target/debug/forge".into(), environment: Vec::new() };
 /// let mut cluster = LocalCluster::start(forge, "cluster-data".as_ref(), 3, None).await?;
 /// cluster.issue_credits("1000").await?;
 /// cluster.start_agents(2, 1).await?;
@@ -43,7 +43,7 @@ const LAG_MAX: u64 = 200;
 /// ```
 #[derive(Debug)]
 pub struct LocalCluster {
-    pub program: Program,
+    pub program: Executable,
     directory: PathBuf,
     pub nodes: BTreeMap<String, LocalNode>,
     pub agents: BTreeMap<String, Process>,
@@ -99,7 +99,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if the directory cannot be initialized.
-    pub async fn create(program: Program, directory: &Path, advertise: Option<&str>) -> Result<LocalCluster> {
+    pub async fn create(program: Executable, directory: &Path, advertise: Option<&str>) -> Result<LocalCluster> {
         let data = directory.join("node1");
         let founded = init::found(&data, "local", settings(advertise)).await?;
         let node = LocalNode { directory: data, url: String::new(), process: None };
@@ -119,7 +119,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a node does not start.
     pub async fn start(
-        program: Program,
+        program: Executable,
         directory: &Path,
         nodes: usize,
         advertise: Option<&str>,

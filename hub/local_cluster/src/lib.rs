@@ -8,7 +8,7 @@ mod process;
 
 pub use cluster::{AgentOptions, LocalCluster, LocalNode};
 pub use lossy_proxy::{Counts, LossyProxy};
-pub use process::{Process, Program};
+pub use process::{Executable, Process};
 
 use anyhow::{Result, bail};
 use forge_api::job::{Job, JobState};

@@ -11,20 +11,20 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 /// The binary that runs nodes and agents. It must accept the arguments of `forge hub run` and `forge agent run`.
 #[derive(Clone, Debug)]
-pub struct Program {
+pub struct Executable {
     pub path: PathBuf,
     /// Extra environment variables for its processes.
     pub environment: Vec<(String, String)>,
 }
 
-impl Program {
+impl Executable {
     /// Returns the currently running binary.
     ///
     /// # Errors
     /// Fails if its path cannot be determined.
-    pub fn current() -> Result<Program> {
+    pub fn current() -> Result<Executable> {
         let path = std::env::current_exe().context("locating the current executable")?;
-        Ok(Program { path, environment: Vec::new() })
+        Ok(Executable { path, environment: Vec::new() })
     }
 }
 
@@ -43,7 +43,7 @@ impl Process {
     ///
     /// # Errors
     /// Fails if the log file cannot be opened or the process cannot be spawned.
-    pub fn start(program: &Program, arguments: &[&str], directory: &Path) -> Result<Process> {
+    pub fn start(program: &Executable, arguments: &[&str], directory: &Path) -> Result<Process> {
         let log = directory.join("stderr.log");
         let file = std::fs::File::options().create(true).append(true).open(&log);
         let file = file.with_context(|| format!("opening {}", log.display()))?;

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, anyhow};
 use forge_client::{Client, Request};
 use forge_event::{KeyId, NodeId, ProjectId};
 use forge_hub::node::config::NodeFile;
-use forge_local_cluster::{LocalCluster, Process, Program, wait_for_success};
+use forge_local_cluster::{Executable, LocalCluster, Process, wait_for_success};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -37,7 +37,7 @@ impl BenchCluster {
     /// # Errors
     /// Fails if a node does not start.
     pub async fn start(dir: &Path, nodes: usize, advertise: Option<&str>) -> Result<BenchCluster> {
-        let cluster = LocalCluster::start(Program::current()?, dir, nodes, advertise).await?;
+        let cluster = LocalCluster::start(Executable::current()?, dir, nodes, advertise).await?;
         let project = cluster.issue_credits(CREDITS).await?;
         let project = project.parse().map_err(|error| anyhow!("invalid project ID: {error}"))?;
         let key =
@@ -93,7 +93,7 @@ impl BenchCluster {
             std::fs::write(dir.join(agent_processes::TOKENS_FILE), tokens.join("\n")).context("writing tokens")?;
             let path = dir.to_str().ok_or_else(|| anyhow!("directory path is not valid UTF-8"))?;
             let arguments = ["run-agents", &slots.to_string(), path];
-            self.agents.push(Process::start(&Program::current()?, &arguments, &dir)?);
+            self.agents.push(Process::start(&Executable::current()?, &arguments, &dir)?);
         }
         self.wait_for_agents().await.context("enrolling agents")
     }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, anyhow};
 use forge_event::digest::{hex, unhex};
-use forge_local_cluster::{Process, Program};
+use forge_local_cluster::{Executable, Process};
 use forge_network::{Identity, bind_endpoint};
 use futures::future::try_join_all;
 use hdrhistogram::Histogram;
@@ -107,7 +107,7 @@ fn blake3_bytes() -> u64 {
 /// # Errors
 /// Fails if a network operation fails.
 pub async fn quic_streams(dir: &Path, connection_count: usize) -> Result<u64> {
-    let mut server = Process::start(&Program::current()?, &["run-echo"], dir)?;
+    let mut server = Process::start(&Executable::current()?, &["run-echo"], dir)?;
     let ready = server.read(WAIT).await?;
     let address: SocketAddr =
         ready["address"].as_str().unwrap_or_default().parse().context("invalid server address")?;

@@ -19,11 +19,11 @@ pub struct Cli {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
-    pub command: Command,
+    pub command: TopLevel,
 }
 
 #[derive(Subcommand)]
-pub enum Command {
+pub enum TopLevel {
     /// Start a local hub with agents, for development
     Dev(crate::local::dev::DevOptions),
     /// Run a job on a three-node cluster, kill the leader midway, and verify the result
@@ -35,7 +35,7 @@ pub enum Command {
     #[command(subcommand)]
     Agent(local::AgentVerb),
     /// Run your own program on the cluster: once, or for each row of a table
-    Run(run::Run),
+    Run(run::RunOptions),
     /// Submit a job (alias for `job submit`)
     Submit(job::Submit),
     /// List jobs (alias for `job list`)

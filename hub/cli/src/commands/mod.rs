@@ -29,7 +29,7 @@ use crate::session::Session;
 use crate::session::contexts::{self, Contexts};
 use crate::terminal::fail::{AUTH, CommandResult, Failure, INTERRUPTED, OTHER, UNREACHABLE};
 use crate::terminal::output;
-use args::{Cli, Command};
+use args::{Cli, TopLevel};
 use clap::CommandFactory;
 use forge_event::EventIndex;
 
@@ -37,21 +37,21 @@ use forge_event::EventIndex;
 pub fn run(cli: Cli) -> CommandResult {
     let Cli { global, command } = cli;
     match command {
-        Command::Context(verb) => context::run(&global, verb),
-        Command::Dev(args) => local::run_dev(&global, args),
-        Command::Demo(options) => local::run_demo(&options),
-        Command::Hub(verb) => local::run_hub(&global, verb),
-        Command::Log(log::Verb::Verify { files, head }) => offline::run(global.output, &files, head, None, false),
-        Command::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
-        Command::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
+        TopLevel::Context(verb) => context::run(&global, verb),
+        TopLevel::Dev(args) => local::run_dev(&global, args),
+        TopLevel::Demo(options) => local::run_demo(&options),
+        TopLevel::Hub(verb) => local::run_hub(&global, verb),
+        TopLevel::Log(log::Verb::Verify { files, head }) => offline::run(global.output, &files, head, None, false),
+        TopLevel::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
+        TopLevel::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
             backup::restore(&global, &backup, &data, flags.settings(), allow_incomplete)
         }
-        Command::Log(log::Verb::Replay { file, until }) => {
+        TopLevel::Log(log::Verb::Replay { file, until }) => {
             offline::run(global.output, &[file], None, until.map(EventIndex), true)
         }
-        Command::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
-        Command::Agent(verb) => local::run_agent(&global, verb),
-        Command::Completions { shell } => {
+        TopLevel::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
+        TopLevel::Agent(verb) => local::run_agent(&global, verb),
+        TopLevel::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "forge", &mut script);
             output::raw(&script);
@@ -62,7 +62,7 @@ pub fn run(cli: Cli) -> CommandResult {
             let runtime = runtime
                 .map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
             // It goes on to cancel its job after Ctrl-C.
-            let is_single_run = matches!(&remote, Command::Run(options) if options.is_single());
+            let is_single_run = matches!(&remote, TopLevel::Run(options) if options.is_single());
             runtime.block_on(async {
                 tokio::select! { biased;
                     // Polled first, so that commands with their own Ctrl-C handling take precedence.
@@ -74,7 +74,7 @@ pub fn run(cli: Cli) -> CommandResult {
     }
 }
 
-async fn run_with_client(global: Global, command: Command) -> CommandResult {
+async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
     let (name, context) = contexts::resolve(&global)?;
     let session = Session::new(&context, global)?;
     let done = run_command(&session, command).await;
@@ -92,33 +92,33 @@ async fn run_with_client(global: Global, command: Command) -> CommandResult {
     })
 }
 
-async fn run_command(session: &Session, command: Command) -> CommandResult {
+async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
     match command {
-        Command::Run(options) => run::run(session, &options).await,
-        Command::Submit(submit) => job::submit(session, submit).await,
-        Command::Watch(argument) => job::watch(session, &argument.id).await,
-        Command::Explain { id } => explain::run(session, &id).await,
-        Command::Jobs(list) => job::run(session, job::Verb::List(list)).await,
-        Command::Top => top::run(session).await,
-        Command::Dashboard(options) => dashboard::run(session, &options).await,
-        Command::Job(verb) => job::run(session, verb).await,
-        Command::Log(verb) => log::run(session, verb).await,
-        Command::Cluster { verb } => {
+        TopLevel::Run(options) => run::run(session, &options).await,
+        TopLevel::Submit(submit) => job::submit(session, submit).await,
+        TopLevel::Watch(argument) => job::watch(session, &argument.id).await,
+        TopLevel::Explain { id } => explain::run(session, &id).await,
+        TopLevel::Jobs(list) => job::run(session, job::Verb::List(list)).await,
+        TopLevel::Top => top::run(session).await,
+        TopLevel::Dashboard(options) => dashboard::run(session, &options).await,
+        TopLevel::Job(verb) => job::run(session, verb).await,
+        TopLevel::Log(verb) => log::run(session, verb).await,
+        TopLevel::Cluster { verb } => {
             cluster::run(session, verb.unwrap_or(cluster::Verb::Status { local: false })).await
         }
-        Command::Agents { verb } => agents::run(session, verb.unwrap_or(agents::LIST)).await,
-        Command::Backup(backup::Verb::Create { dir, keep, local }) => backup::create(session, &dir, keep, local).await,
-        Command::Project(verb) => project::run(session, verb).await,
-        Command::Provider(verb) => provider::run(session, verb).await,
-        Command::Blob(verb) => blob::run(session, verb).await,
-        Command::Key(verb) => key::run(session, verb).await,
-        Command::Ledger(verb) => ledger::run(session, verb).await,
-        Command::Context(_)
-        | Command::Completions { .. }
-        | Command::Dev(_)
-        | Command::Demo(_)
-        | Command::Hub(_)
-        | Command::Backup(_)
-        | Command::Agent(_) => unreachable!("handled without a client"),
+        TopLevel::Agents { verb } => agents::run(session, verb.unwrap_or(agents::LIST)).await,
+        TopLevel::Backup(backup::Verb::Create { dir, keep, local }) => backup::create(session, &dir, keep, local).await,
+        TopLevel::Project(verb) => project::run(session, verb).await,
+        TopLevel::Provider(verb) => provider::run(session, verb).await,
+        TopLevel::Blob(verb) => blob::run(session, verb).await,
+        TopLevel::Key(verb) => key::run(session, verb).await,
+        TopLevel::Ledger(verb) => ledger::run(session, verb).await,
+        TopLevel::Context(_)
+        | TopLevel::Completions { .. }
+        | TopLevel::Dev(_)
+        | TopLevel::Demo(_)
+        | TopLevel::Hub(_)
+        | TopLevel::Backup(_)
+        | TopLevel::Agent(_) => unreachable!("handled without a client"),
     }
 }

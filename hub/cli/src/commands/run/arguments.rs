@@ -3,7 +3,7 @@
 //! Nothing is uploaded unless the user has named it, so these checks only say what to add.
 
 use super::inputs::{Inputs, default_name, relative};
-use super::options::Run;
+use super::options::RunOptions;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, shell_word};
 use forge_adapters::command::{Axis, Pattern, is_name};
@@ -40,7 +40,7 @@ pub fn placeholder(text: &str) -> Option<&str> {
 ///
 /// Other jobs can supply any file, so a job that `has_dependencies` is never rejected.
 pub fn check(
-    options: &Run,
+    options: &RunOptions,
     inputs: &Inputs,
     first_values: &BTreeMap<String, String>,
     has_dependencies: bool,

@@ -8,7 +8,7 @@ mod retry;
 mod single;
 mod upload;
 
-pub use options::Run;
+pub use options::RunOptions;
 pub use retry::update_inputs;
 
 use crate::jobs::save::{Existing, Save};
@@ -21,7 +21,7 @@ use forge_api::readable::counted;
 use forge_client::{Body, Request};
 use request::Prepared;
 
-pub async fn run(session: &Session, options: &Run) -> CommandResult {
+pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.output;
     let after = options.after.resolve(&session.client).await?;
     let Prepared { body, blobs, task_count } = request::prepare(options, after)?;

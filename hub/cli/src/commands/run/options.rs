@@ -41,7 +41,7 @@ Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 1
 #[derive(Args)]
 #[command(help_template = HELP, after_help = AFTER_HELP, disable_help_flag = true, arg_required_else_help = true)]
 #[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
-pub struct Run {
+pub struct RunOptions {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of
     /// stdin); repeat for a grid
     #[arg(long, value_name = "VALUES")]
@@ -100,7 +100,7 @@ pub struct Run {
     pub command: Vec<String>,
 }
 
-impl Run {
+impl RunOptions {
     /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
     pub fn is_single(&self) -> bool {
         self.each.is_empty() && !self.detach
@@ -114,7 +114,7 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::args::{Cli, Command};
+    use crate::commands::args::{Cli, TopLevel};
     use crate::terminal::output::Format;
     use clap::Parser;
 
@@ -122,7 +122,7 @@ mod tests {
     fn output_names_a_file_and_the_format_is_still_global() {
         for line in ["forge run --output a.png -o json -- x -o y", "forge -o json run --output a.png -- x -o y"] {
             let cli = Cli::try_parse_from(line.split(' ')).expect(line);
-            let Command::Run(run) = cli.command else { panic!("{line}") };
+            let TopLevel::Run(run) = cli.command else { panic!("{line}") };
             assert_eq!(cli.global.output, Format::Json, "{line}");
             assert_eq!((run.outputs.join(" "), run.command.join(" ")), ("a.png".into(), "x -o y".into()));
         }

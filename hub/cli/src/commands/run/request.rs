@@ -2,7 +2,7 @@
 
 use super::arguments;
 use super::inputs::{self, Inputs};
-use super::options::Run;
+use super::options::RunOptions;
 use super::upload::{self, Blobs};
 use crate::arguments::each::Each;
 use crate::arguments::flags;
@@ -44,7 +44,7 @@ struct Parameters {
     first_values: BTreeMap<String, String>,
 }
 
-pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
+pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
     check_options(options)?;
     let (mut inputs, mut parameters, mut blobs) =
         (Inputs::new(&options.outputs), Parameters::default(), Blobs::default());
@@ -88,7 +88,7 @@ pub fn prepare(options: &Run, after: Option<Vec<DependencyRequest>>) -> Result<P
     Ok(Prepared { body, blobs, task_count })
 }
 
-fn check_options(options: &Run) -> Result<(), Failure> {
+fn check_options(options: &RunOptions) -> Result<(), Failure> {
     if let Some(format) = options.outputs.iter().find(|output| Format::from_str(output, false).is_ok()) {
         let fix = format!("use `-o {format}` for the format of the table, or `--output ./{format}` for such a file");
         return Err(Failure::usage("in `forge run`, `--output` names a file that the program writes").with_fix(fix));
@@ -174,7 +174,7 @@ impl Parameters {
     }
 }
 
-fn spec(options: &Run, parameters: &Parameters) -> Result<Spec, Failure> {
+fn spec(options: &RunOptions, parameters: &Parameters) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
     if options.each.is_empty() && task["log_limit"].is_null() {
         task["log_limit"] = command::LOG_BYTES_MAX.into();
@@ -225,7 +225,7 @@ fn default_name(command: &[String]) -> Option<String> {
 }
 
 /// Reports faults in terms of the options that caused them.
-fn rejected(options: &Run, faults: Vec<FieldFault>) -> Failure {
+fn rejected(options: &RunOptions, faults: Vec<FieldFault>) -> Failure {
     let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
     let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);
     let lacks_each = options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown-placeholder");
@@ -236,7 +236,7 @@ fn rejected(options: &Run, faults: Vec<FieldFault>) -> Failure {
 }
 
 /// Returns the option that sets the field at a JSON pointer.
-fn option_at(options: &Run, pointer: &str) -> String {
+fn option_at(options: &RunOptions, pointer: &str) -> String {
     let mut names = pointer.split('/').skip_while(|name| matches!(*name, "" | "spec" | "requirements" | "limits"));
     let (field, index) = (names.next().unwrap_or("argv"), names.next().and_then(|index| index.parse::<usize>().ok()));
     match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
@@ -249,12 +249,12 @@ fn option_at(options: &Run, pointer: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::args::{Cli, Command};
+    use crate::commands::args::{Cli, TopLevel};
     use clap::Parser;
 
     fn prepared(line: &str) -> Result<Prepared, String> {
         let cli = Cli::try_parse_from(["forge", "run"].into_iter().chain(line.split(' '))).expect(line);
-        let Command::Run(options) = cli.command else { panic!("{line}") };
+        let TopLevel::Run(options) = cli.command else { panic!("{line}") };
         prepare(&options, None).map_err(|failure| failure.to_string())
     }
 

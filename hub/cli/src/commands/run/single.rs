@@ -1,6 +1,6 @@
 //! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
 
-use super::Run;
+use super::RunOptions;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
 use crate::session::Session;
@@ -30,7 +30,7 @@ const BROKEN_PIPE: u8 = 141;
 const TERMINATED: u8 = 143;
 
 /// Submits the job and relays its task. Whatever would have killed a local program cancels the job.
-pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Save>) -> CommandResult {
+pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Option<Save>) -> CommandResult {
     // A signal during the submission is handled right after it, when there is a job to cancel.
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
@@ -67,7 +67,7 @@ pub async fn run(session: &Session, options: &Run, body: &Value, save: Option<Sa
     Ok(exit)
 }
 
-async fn follow(session: &Session, options: &Run, id: &str, save: Option<Save>) -> CommandResult {
+async fn follow(session: &Session, options: &RunOptions, id: &str, save: Option<Save>) -> CommandResult {
     let format = session.global.output;
     // Any other format asks for the task's row in place of its output.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };

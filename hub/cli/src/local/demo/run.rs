@@ -10,7 +10,7 @@ use forge_adapters::monte_carlo::result::MonteCarloResult;
 use forge_api::agent::{Agent, TrustLevel, TrustReason};
 use forge_api::job::{Job, JobState};
 use forge_client::{Client, Request};
-use forge_local_cluster::{AgentOptions, LocalCluster, Program, wait_for_success};
+use forge_local_cluster::{AgentOptions, Executable, LocalCluster, wait_for_success};
 use forge_projections::replay::FaultCode;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -151,7 +151,7 @@ async fn run_other_kinds(
 }
 
 async fn start(directory: &Path, nodes: usize, agents: usize) -> Result<LocalCluster> {
-    let mut cluster = LocalCluster::start(Program::current()?, directory, nodes, None).await?;
+    let mut cluster = LocalCluster::start(Executable::current()?, directory, nodes, None).await?;
     cluster.issue_credits(CREDITS).await?;
     cluster.start_agents(agents, 1).await?;
     Ok(cluster)
