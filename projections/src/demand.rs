@@ -86,8 +86,8 @@ impl From<Requirements> for Demand {
     }
 }
 
-/// Formats a size in the largest binary unit that it has at least one of.
-pub(crate) fn size(bytes: u64) -> String {
+/// Formats memory or scratch space with a binary prefix: `1.5 GiB`. Rounds down, so that a capacity is never overstated.
+pub fn size(bytes: u64) -> String {
     let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
     let tenths = (u128::from(bytes) * 10) >> (10 * power);
     let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];

@@ -5,6 +5,8 @@ use forge_event::Credits;
 use serde_json::Value;
 use std::borrow::Cow;
 
+pub use forge_projections::demand::size as binary_bytes;
+
 pub use forge_adapters::results::format::{counted, grouped, rounded, rounded_to};
 
 /// Formats a duration using its two largest units: `600 ms`, `44 s`, `3 min 30 s`, `2 h 50 min`.
@@ -86,13 +88,6 @@ pub fn bytes(count: u64) -> String {
         Some((scale, unit)) => format!("{:.0} {unit}", size / scale),
         None => format!("{count} B"),
     }
-}
-
-/// Formats memory or scratch space with a binary prefix: `1.5 GiB`. Rounds down, so that a capacity is never overstated.
-pub fn binary_bytes(count: u64) -> String {
-    let power = (count.checked_ilog2().unwrap_or(0) / 10).min(4);
-    let tenths = (u128::from(count) * 10) >> (10 * power);
-    format!("{} {}", tenths as f64 / 10.0, ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
 }
 
 /// Formats a JSON value from a spec or an event on one line.
