@@ -10,7 +10,7 @@ host=$(rustc --print host-tuple)
 # Coverage instrumentation works on stable Rust, and safe code needs no sanitizer. `--target` keeps the flags away from
 # build scripts.
 coverage=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
-RUSTFLAGS="-Cpasses=sancov-module ${coverage[*]} -Copt-level=1" CXXFLAGS=-O1 CARGO_PROFILE_DEV_DEBUG=0 \
+RUSTFLAGS="-Cpasses=sancov-module ${coverage[*]} -Copt-level=1 -Coverflow-checks" CXXFLAGS=-O1 CARGO_PROFILE_DEV_DEBUG=0 \
     cargo build --quiet --locked -p forge-fuzz --features libfuzzer-sys --target "$host" --target-dir "$out"
 fuzz=$out/$host/debug/fuzz
 options=(-max_total_time="${SECONDS_MAX:-300}" -max_len=8192 -timeout=30 -dict="$PWD/tests/fuzz/extremes.dict")

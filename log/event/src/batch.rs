@@ -85,6 +85,7 @@ impl EventBatch {
     /// Iterates over the events and their indices, facts first.
     pub fn events(&self) -> impl Iterator<Item = (EventIndex, &Event)> {
         let events = self.facts.iter().map(|f| &f.event).chain(&self.decisions);
-        (self.first().0..).map(EventIndex).zip(events)
+        // Saturate, because an untrusted file can claim any starting head.
+        (0..).map(|at| EventIndex(self.first().0.saturating_add(at))).zip(events)
     }
 }

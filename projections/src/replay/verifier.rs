@@ -174,7 +174,7 @@ impl<'a> Verifier<'a> {
             .map_err(|error| (FaultCode::UnsupportedFormat, None, error.to_string()))?;
         self.report.world.begin_batch(batch.at, batch.salt);
         let read = batch.facts.iter().zip(step.spans.events(step.frame));
-        for (index, (fact, bytes)) in (batch.first().0..).map(EventIndex).zip(read) {
+        for ((index, _), (fact, bytes)) in batch.events().zip(read) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);
             admitted.map_err(|rejection| (FaultCode::FactRejected, Some(index), rejection.to_string()))?;
             let checked = self.recheck(&fact.event);
