@@ -1,4 +1,4 @@
-//! The top-level modules of the hub and of the projections must not form import cycles.
+//! The top-level modules of the hub, the agent, the CLI and the projections must not form import cycles.
 
 use crate::source::tokens;
 use crate::tree::{Source, TREE, source};
