@@ -3,10 +3,10 @@
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Identity, Registry, ReplaceKeyError, Stopped, Stored};
 use forge_event::ResultOutcome;
-use forge_local_cluster::LossyProxy;
 use forge_projections::replay::{Options, verify};
 use forge_protocol::message::Secret;
 use forge_protocol::{HubToAgent, Token};
+use forge_test_support::LossyProxy;
 use forge_tests::*;
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};

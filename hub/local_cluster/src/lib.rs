@@ -3,11 +3,9 @@
 //! Used by `forge demo`, the benchmarks and the black-box tests.
 
 mod cluster;
-mod lossy_proxy;
 mod process;
 
 pub use cluster::{AgentOptions, LocalCluster, LocalNode};
-pub use lossy_proxy::{Counts, LossyProxy};
 pub use process::{Executable, Process};
 
 use anyhow::{Result, bail};

@@ -7,7 +7,7 @@ use crate::report::{Common, median, rate, rounded};
 use anyhow::{Context, Result, anyhow, bail};
 use forge_event::archive::Reader;
 use forge_event::{Event, LostReason};
-use forge_local_cluster::{Counts, LossyProxy};
+use forge_test_support::{Counts, LossyProxy};
 use serde_json::{Map, Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -1,4 +1,8 @@
-//! Decides which tests run, in the same way for every crate.
+//! What the tests of all crates share: the rules for slow and skipped tests, and a lossy network.
+
+mod lossy_proxy;
+
+pub use lossy_proxy::{Counts, LossyProxy};
 
 use std::io::Write;
 use std::path::PathBuf;
