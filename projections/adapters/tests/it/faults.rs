@@ -1,6 +1,6 @@
 //! Every invalid input yields exactly one fault with a pointer, a code and a fix. Also covers `monte_carlo` faults in detail.
 
-use crate::bad_input::{self, Cases};
+use crate::bad_input::Cases;
 use forge_adapters::Registry;
 use forge_projections::adapter::{Adapters, JobProgress, PlanHints, SpecFault};
 use serde_json::{Value, json};
