@@ -110,7 +110,9 @@ impl Save {
             if is_intact(&staged.file) == Some(false) {
                 return Err(Failure::new(OTHER, "digest-mismatch", format!("checksum mismatch in {:?}", file.name)));
             }
-            Ok(Ok(Some(staged)))
+            // The user may delete the job next, which makes this the only copy.
+            let synced = tokio::task::spawn_blocking(|| staged.file.sync_all().map(|()| Some(staged)));
+            Ok(synced.await.expect("syncing a file does not panic"))
         };
         let mut downloads = stream::iter(files).map(download).buffered(DOWNLOADS_MAX).zip(stream::iter(files));
         while let Some((staged, file)) = downloads.next().await {
