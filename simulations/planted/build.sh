@@ -2,7 +2,8 @@
 # Builds one simulator from a copy of the repository with every patch in this directory applied, and prints its path.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
+# In a shared target directory, Cargo would take the patched crates for the real ones.
+out=${CARGO_TARGET_DIR:-$PWD/target}/planted
 unset RUSTFLAGS
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
@@ -11,14 +12,10 @@ git ls-files -z --cached --others --exclude-standard | tar --null --ignore-faile
 cat simulations/planted/*.patch | patch -d "$stage" -p1 --silent --force --fuzz 0 --no-backup-if-mismatch >&2
 cp simulations/planted/switch.rs "$stage/log/event/src/planted.rs"
 echo 'pub mod planted;' >> "$stage/log/event/src/lib.rs"
-# Without a version of their own, Cargo would take the patched crates for the real ones in the same target directory.
-sed 's/^version = ".*"$/version = "0.0.0"/' Cargo.toml > "$stage/Cargo.toml"
-grep -qx 'version = "0.0.0"' "$stage/Cargo.toml"
-# An example shares the dependencies that `cargo test --workspace` has built.
-mkdir -p "$stage/simulations/examples" "$CARGO_TARGET_DIR/planted"
-cp simulations/src/bin/simulate.rs "$stage/simulations/examples/planted.rs"
 
 # Unchanged files keep their times, so that Cargo rebuilds only what it has to.
-rsync --recursive --links --checksum --delete "$stage/" "$CARGO_TARGET_DIR/planted/"
-cargo build --quiet --manifest-path "$CARGO_TARGET_DIR/planted/Cargo.toml" --workspace --example planted
-echo "$CARGO_TARGET_DIR/debug/examples/planted"
+mkdir -p "$out"
+rsync --recursive --links --checksum --delete "$stage/" "$out/source/"
+cargo build --quiet --release --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
+    -p forge-simulations --bin simulate
+echo "$out/release/simulate"
