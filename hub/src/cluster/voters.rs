@@ -66,10 +66,11 @@ pub fn successor(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<N
     others.max_by_key(|m| (status.health(m) == Health::Healthy, m.matched)).map(|m| m.node)
 }
 
-/// Returns the node that should lead after this one shuts down: the [`successor`], or else a learner that responds.
+/// Returns the node that should lead after this one shuts down: a voter or a caught-up learner, healthy if possible.
 pub fn handover_target(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let responds = |m: &&PeerStatus| m.silent_ms(&status.role).unwrap_or(0).max(m.stalled_ms) <= LOST_MS;
     let others = status.members.iter().filter(|m| m.node != status.node && can_lead(m.node)).filter(responds);
+    let others = others.filter(|m| m.voter || (m.matched.is_some() && m.lag <= Some(LAG_MAX)));
     others.max_by_key(|m| (status.health(m) == Health::Healthy, m.voter, m.matched)).map(|m| m.node)
 }
 
@@ -152,11 +153,11 @@ mod tests {
     }
 
     #[test]
-    fn leader_hands_over_to_a_voter_or_else_to_a_learner_that_responds() {
+    fn leader_hands_over_to_a_voter_or_else_to_a_learner_that_has_caught_up() {
         let target = |words| handover_target(&status(words), |_| true).map(|node| node.0);
         assert_eq!(target("1 2 3- 4r"), Some(2));
-        assert_eq!(target("1 2l"), Some(2), "it can catch up in time");
-        assert_eq!(target("1 2- 3s 4x"), None);
+        assert_eq!(target("1 2r 3l"), Some(2));
+        assert_eq!(target("1 2- 3s 4x 5l"), None);
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl Peers {
                         Ok(()) => _ = timeout(HANDOVER_RETRY_DELAY, log.role().wait_for(|r| r.leads().is_none())).await,
                         Err(error) => debug!(to = %next, ?error, "leadership transfer failed; will retry"),
                     }
-                } else {
+                } else if status.role.leader.is_some_and(|leader| leader != own) {
                     // With two voters, a quorum needs both, so wait until the new leader has demoted this node.
                     let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
                     if voters.len() > 2 || !voters.contains(&own) {
