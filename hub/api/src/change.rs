@@ -44,7 +44,7 @@ request!(
     @impl RetryRequest,
     "What a retry does differently from the original, as a JSON merge patch: omitted fields are unchanged, a list is \
      replaced as a whole, and null restores the default. The options of tasks apply only to a job that has tasks.",
-    patch(settings(&["requirements", "after"]).chain(task_fields()))
+    patch(settings(&["requirements", "allow_wait", "after"]).chain(task_fields()))
 );
 
 /// Returns the fields of a submission that can change while the job is active, and those named in `others`.

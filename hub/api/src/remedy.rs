@@ -4,6 +4,7 @@
 //! client shows the words and its own column. What is specific to one kind's input comes from [`Adapter::advice`].
 
 use crate::job::Job;
+use crate::readable::shell_word;
 use crate::task::Cause;
 use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
 use forge_adapters::fields::duration;
@@ -116,7 +117,7 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
     match failure {
         Failure::Cancelled(_) => Vec::new(),
         Failure::Deadline(limit) => {
-            let longer = RaisedLimit::DeadlineMs(limit.0.saturating_mul(2));
+            let longer = RaisedLimit::DeadlineMs(limit.0.saturating_mul(2).max(1000));
             vec![retry_with("allow more time, including any wait for agents", vec![longer])]
         }
         Failure::Dependency { job: cause, .. } => vec![
@@ -131,7 +132,7 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
         Failure::Credits { project, expense, cost, limit } => {
             let mut steps = match limit {
                 CreditLimit::Job { max, .. } => {
-                    let higher = Credits(max.0.saturating_mul(2).max(cost.0)).to_string();
+                    let higher = Credits(max.0.max(cost.0).saturating_mul(2)).to_string();
                     let higher = RaisedLimit::MaxCredits(higher.trim_end_matches('0').trim_end_matches('.').into());
                     vec![retry_with("raise the job's credit limit", vec![higher])]
                 }
@@ -164,7 +165,7 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
         ],
         Failure::Tasks { .. } => vec![
             row!("see how each task ended", "forge job show {id}", "hub.job('{id}').tasks()"),
-            retry("run the tasks that did not succeed"),
+            retry("fix the cause or raise the limit, then run the tasks that did not succeed"),
         ],
         Failure::TasksNotStarted { .. } => vec![
             row!("to try the other tasks regardless, set a failure limit", "--max-failures N", "max_failures=N"),
@@ -206,7 +207,8 @@ pub fn hub_memory(fix: &str) -> Vec<Suggestion> {
 
 /// Returns what to do about a [`Diagnostic`]'s code or the name of a task's [`Cause`], whatever the job's kind.
 pub fn of_code(code: &str) -> Vec<Suggestion> {
-    let grant = || row!("if it is installed, the agent's owner can grant access to it", "--sandbox-read PATH");
+    let grant =
+        || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
     vec![match code {
         "exit" | "exception" => {
             row!("check stderr; if the failure is temporary, allow retries", "--retries N", "retries=N")
@@ -226,7 +228,11 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
         "lost" => row!("check why its agents crashed or disconnected, then retry"),
         "not_started" => row!("check that the agents can run the program and install what it needs"),
         "program-not-found" => {
-            let send = row!("install the program on the agents, or send it as an input", "--input FILE", "inputs=");
+            let send = row!(
+                "install the program on the agents, or submit it as an input and run it as `./NAME`",
+                "--input FILE",
+                "inputs="
+            );
             return vec![send, grant()];
         }
         "interpreter-not-found" => row!("use `#!/usr/bin/env NAME` and Unix line endings, or link a binary statically"),
@@ -255,7 +261,8 @@ impl From<Remedy> for Suggestion {
             Resume(id) => row!("resume the job", "forge job resume {id}"),
             Rerun(id) => row!("run the job again", "forge job retry {id}", "hub.job('{id}').retry()"),
             ReplaceDependency(id, folder) => {
-                let folder = folder.map_or(String::new(), |folder| format!(", then --after JOB={folder}"));
+                let folder =
+                    folder.map_or(String::new(), |folder| format!(", then --after JOB={}", shell_word(&folder)));
                 row!("retry {id}, and use the new job", "forge job retry {id}{folder}", "hub.job('{id}').retry()")
             }
             FindJob => row!("look up the job's ID", "forge job list", "hub.jobs()"),
@@ -287,7 +294,7 @@ impl From<Remedy> for Suggestion {
                     Requirements { scratch_bytes_min: bytes @ 1.., .. } => {
                         Some(format!("--disk {}", size(bytes.div_ceil(3).saturating_mul(4))))
                     }
-                    _ => required.regions.first().map(|region| format!("--region {region}")),
+                    _ => required.regions.first().map(|region| format!("--region {}", shell_word(region))),
                 };
                 let command =
                     flag.or(kind.map(|kind| format!("--kind {kind}"))).map(|flag| format!("forge agent run {flag}"));

@@ -180,7 +180,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 }
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
-RETRY_OPTIONS = OPTIONS - {"allow_wait", "verify", "env", "seed"}
+RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed"}
 UPDATE_OPTIONS = {"name", "labels", "priority"} | {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 
 

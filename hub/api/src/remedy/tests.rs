@@ -28,7 +28,7 @@ fn exceeded_limit_is_doubled_in_each_readers_terms() {
     let credits = Failure::Credits { project: ProjectId(4), expense: Expense::Job, cost: Credits(400_000), limit };
     for (failure, flag, argument) in [
         (Failure::Deadline(DurationMs(30 * 60_000)), "--deadline 1h", "deadline='1h'"),
-        (credits, "--max-credits 0.7", "max_credits='0.7'"),
+        (credits, "--max-credits 0.8", "max_credits='0.8'"),
         (Failure::ShardCrashed(0), "--memory 896MiB", "memory='896MiB'"),
     ] {
         let step = first_step(failure);
