@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use reqwest::{Method, Response, StatusCode};
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -44,6 +44,17 @@ pub fn hash_file(file: &Path) -> Result<Digest> {
     let mut hasher = blake3::Hasher::new();
     File::open(file).and_then(|open| hasher.update_reader(open).map(drop)).map_err(Error::file(file))?;
     Ok(Digest(*hasher.finalize().as_bytes()))
+}
+
+/// Returns an unused path for a download that will be renamed to `file` once it is complete.
+///
+/// # Errors
+/// Fails if that would replace something other than a regular file, such as `/dev/stdout`.
+pub fn partial_path(file: &Path) -> Result<PathBuf> {
+    if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(Error::file(file)(std::io::Error::other("it is not a regular file; choose another name")));
+    }
+    Ok(file.with_file_name(format!(".forge-{:016x}.part", rand::random::<u64>())))
 }
 
 impl Client {
@@ -84,8 +95,7 @@ impl Client {
 
     /// Like [`Client::get_blob`], for any `path` that serves the contents with this digest.
     pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
-        let partial = file.with_file_name(format!(".forge-{}-{}.part", std::process::id(), &digest.hex()[..16]));
-        let failed = Error::file(&partial);
+        let (partial, failed) = (partial_path(file)?, Error::file(file));
         let saved = async {
             let (mut out, mut hasher) = (File::create(&partial).map_err(failed)?, blake3::Hasher::new());
             let mut write = |chunk: &[u8]| hasher.write_all(chunk).and(out.write_all(chunk)).map_err(failed);
@@ -94,7 +104,7 @@ impl Client {
                 return Err(Error::DigestMismatch(*digest));
             }
             tokio::fs::File::from_std(out).sync_all().await.map_err(failed)?;
-            tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(Error::file(file))
+            tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(failed)
         };
         saved.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
     }

@@ -31,10 +31,10 @@ pub(super) async fn export(
         return Ok(());
     }
     // Write to a temporary name, so that a partial export cannot be mistaken for a complete one.
-    let partial = file.with_extension("part");
+    let partial = forge_client::partial_path(file)?;
     let written = async {
         let mut out = std::io::BufWriter::new(
-            std::fs::File::create(&partial).with_context(|| format!("creating {}", partial.display()))?,
+            std::fs::File::create(&partial).with_context(|| format!("creating {}", file.display()))?,
         );
         while let Some(chunk) = stream.next().await {
             out.write_all(&convert(&chunk?)).context("writing the export")?;

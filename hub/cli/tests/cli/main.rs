@@ -394,7 +394,11 @@ fn cluster_can_be_created_resized_and_recovered() {
     let (_first, _) = run(&directories[0]);
     home.wait_for(&["cluster"], "n1 to lead", |body| body["leader"] == "n1");
     let log = home.path("log.forge");
+    let (neighbour, link) = (home.path("log.part"), home.path("link.forge"));
+    std::fs::write(&neighbour, "kept").and_then(|()| std::os::unix::fs::symlink(&neighbour, &link)).expect("two files");
     home.run(&["log", "export", &log]).with(0);
+    home.run(&["log", "export", &link]).with(1).and_error("not a regular file");
+    assert_eq!(std::fs::read_to_string(link).ok().as_deref(), Some("kept"), "an export must touch no other file");
     assert_eq!(home.json(&["log", "verify", &log])["ok"], true);
     assert_other_export_format_is_rejected(&home);
     assert_export_is_served_read_only(&home, &log);
