@@ -23,6 +23,10 @@ async fn jobs(client: &Client) -> Vec<Value> {
 
 #[tokio::test]
 async fn older_cpus_compute_the_same_results() {
+    // Emulating unoptimized code takes minutes.
+    if !is_full() {
+        return;
+    }
     let Some(qemu) = tool("qemu-x86_64-static") else { return };
     let mut native = LocalCluster::start().await;
     native.start_agents(1, 1).await;

@@ -1,5 +1,5 @@
 //! Black-box tests of `forge hub run` as a daemon: its output, signals, certificates and addresses, and copies of its
-//! data directory. Part of `cli.rs`.
+//! data directory. Part of `main.rs`.
 
 use super::{Home, Running, WAIT};
 use serde_json::Value;

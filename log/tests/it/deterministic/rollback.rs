@@ -1,4 +1,4 @@
-//! Nodes that restart from an earlier copy of their storage. Part of `deterministic.rs`.
+//! Nodes that restart from an earlier copy of their storage. Part of `mod.rs`.
 
 use super::{Node, RealFiles, Switch, Tally, VirtualDisk, frame, one, start_with};
 use forge_event::NodeId;
