@@ -46,6 +46,11 @@ async fn upload(client: &Client, bytes: Vec<u8>) -> String {
 
 /// Returns jobs of every kind and uploads their inputs. Omits `ffmpeg` jobs if FFmpeg is not installed.
 pub async fn cases(client: &Client) -> Vec<Case> {
+    cases_of_size(client, if is_full() { 512 } else { 192 }).await
+}
+
+/// Like [`cases`], with matrices of `size` rows and columns.
+pub async fn cases_of_size(client: &Client, size: usize) -> Vec<Case> {
     let upload = async |bytes: Vec<u8>| upload(client, bytes).await;
     let cells = |name, body: Value, cells: [Value; 4]| {
         let jobs = cells.into_iter().map(|cells| sharded(body.clone(), cells)).collect();
@@ -59,7 +64,6 @@ pub async fn cases(client: &Client) -> Vec<Case> {
         };
         Case { name, jobs: tiles.into_iter().map(tiled).collect() }
     };
-    let size = if is_full() { 512 } else { 192 };
     let wave = |i: usize, j: usize| ((i * 31 + j * 17) % 101) as f64 / 7.0 - 6.5;
     let matrix = upload(npy_matrix(size, size, wave)).await;
     // A dominant diagonal makes the matrix positive definite.

@@ -1,6 +1,6 @@
 //! A binary runs on any x86-64 CPU, whichever one it was built on, and computes the same bits there.
 
-use super::jobs::cases;
+use super::jobs::cases_of_size;
 use super::run;
 use forge_tests::*;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ async fn jobs(client: &Client) -> Vec<Value> {
         "option": "call", "spot": 100, "strike": 105, "rate": 0.03, "maturity": 1,
         "v0": 0.04, "kappa": 2, "theta": 0.04, "xi": 0.3, "rho": -0.7}}});
     // The second sharding has several shards, so that the hub merges results.
-    cases(client).await.into_iter().map(|mut case| case.jobs.swap_remove(1)).chain([heston]).collect()
+    cases_of_size(client, 64).await.into_iter().map(|mut case| case.jobs.swap_remove(1)).chain([heston]).collect()
 }
 
 #[tokio::test]
