@@ -60,8 +60,10 @@ async fn job_whose_dependency_was_cancelled_is_retried_after_another_one() {
     let first = Job::submit(&client, null_job(1, 0)).await.id;
     let second = Job::submit(&client, after(&first)).await;
     client.post(&format!("/v1/jobs/{first}/cancel"), json!({})).await.is(200);
-    let expected = json!({"code": "dependency-failed", "detail": format!("dependency {first} was cancelled")});
-    assert_eq!(second.finished(&client).await["error"], expected);
+    let error = &second.finished(&client).await["error"];
+    assert_eq!(error["code"], "dependency-failed");
+    assert_eq!(error["detail"], format!("dependency {first} was cancelled"));
+    assert_eq!(error["suggestions"][1]["python"], format!("hub.job('{}').retry(after=JOB)", second.id));
 
     let retry = format!("/v1/jobs/{}/retry", second.id);
     assert_eq!(client.post(&retry, json!({})).await.is(422).json()["errors"][0]["code"], "dependency-failed");
