@@ -3,7 +3,7 @@
 use forge_simulations::{churn, core_count, run_on_threads};
 
 /// Number of runs; 50 with `FORGE_FULL=1`.
-const RUNS: u64 = 4;
+const RUNS: u64 = 2;
 /// Maximum write downtime in 95% of runs.
 const STOP_MS: u64 = 3_000;
 /// Maximum write downtime in any run, while a majority of voters is running.

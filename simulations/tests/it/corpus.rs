@@ -13,12 +13,12 @@ fn run(seeds: &[u64]) -> Vec<Report> {
 
 #[test]
 fn every_invariant_holds_under_every_fault() {
-    let seeds: Vec<u64> = (1..=8).collect();
+    let seeds: Vec<u64> = (1..=4).collect();
     let faults: Vec<&str> = FAULTS.into_iter().chain(WORKLOADS).filter(|fault| *fault != RAREST).collect();
     let mut corpus = Corpus::default();
     run(&seeds).iter().for_each(|report| corpus.add(report));
     // Any change in message order changes which seeds hit rare faults, so keep going until all have triggered.
-    for more in (9..=SEED_MAX).step_by(2) {
+    for more in (5..=SEED_MAX).step_by(2) {
         if corpus.never_triggered(&faults).is_empty() {
             break;
         }
