@@ -425,7 +425,7 @@ mod tests {
         table.commit(|change| change.set("owner", &Owner { format: 2, node: 1 })).expect("commit");
         table.close();
         let error = Table::open(&disk, 1, None).map(drop).expect_err("the format is unsupported").to_string();
-        assert!(error.contains("format version 2 (this build supports version 6)"), "{error}");
+        assert!(error.contains("format version 2 (this build supports version "), "{error}");
         assert!(error.contains("empty data directory"), "{error}");
     }
 }

@@ -15,22 +15,32 @@ fn submit(hub: &mut Hub, project: ProjectId, after: impl Iterator<Item = Vec<Job
     hub.batch(facts).map(JobId::from_event)
 }
 
-#[test]
-fn long_chain_fails_over_several_batches_and_holds_up_no_other_submission() {
-    let (mut hub, project, _) = Hub::with_project_and_agent();
-    let root = submit(&mut hub, project, [Vec::new()].into_iter()).unwrap();
-    for first in [0, 500, 1000] {
-        submit(&mut hub, project, (first..first + 500).map(|at| vec![JobId(root.0 + at)])).unwrap();
+/// Nearly as many dependencies as a project can have.
+const CHAIN_LENGTH: u64 = 4000;
+
+/// Submits a job and a chain of jobs after it, and returns the first.
+fn chain(hub: &mut Hub, project: ProjectId) -> JobId {
+    let root = submit(hub, project, [Vec::new()].into_iter()).expect("the first job is admitted");
+    for first in (0..CHAIN_LENGTH).step_by(500) {
+        submit(hub, project, (first..first + 500).map(|at| vec![JobId(root.0 + at)])).expect("the chain is admitted");
     }
+    root
+}
+
+#[test]
+fn long_chains_fail_over_several_batches_and_hold_up_no_other_submission() {
+    let (mut hub, project, _) = Hub::with_project_and_agent();
+    let roots = [hub.project(1, None), hub.project(1, None), project].map(|project| chain(&mut hub, project));
+    let root = roots[2];
     let unrelated = submit(&mut hub, project, [Vec::new()].into_iter()).expect("waiting jobs are not unplanned");
 
     let on_a_thousand = || (0..1000).map(|at| JobId(root.0 + at)).collect::<Vec<_>>();
     let too_many = submit(&mut hub, project, (0..3).map(|_| on_a_thousand()));
     assert!(matches!(too_many, Err(Rejection::TooManyJobs { .. })), "{too_many:?}");
 
-    hub.batch(vec![hub.api_fact(JobCancelRequested { job: root, reason: None })]).unwrap();
-    let last = JobId(root.0 + 1500);
-    assert!(hub.leader.jobs.open(last).is_some(), "one batch should not fail the whole chain");
+    hub.batch(roots.map(|job| hub.api_fact(JobCancelRequested { job, reason: None })).into()).unwrap();
+    let last = JobId(root.0 + CHAIN_LENGTH);
+    assert!(hub.leader.jobs.open(last).is_some(), "one batch should not fail all chains");
     hub.advance(0, |_| ());
     assert_eq!(hub.follower.jobs[last].state, JobState::Failed);
     let load = hub.follower.jobs.load(project);

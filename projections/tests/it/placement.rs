@@ -183,15 +183,16 @@ fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
     let project = hub.project(1, None);
     let limits = Limits(vec![(JobLimit::Deadline, 1_000)]);
     let submission = hub.api_fact(JobSubmitted { allow_wait: true, limits, ..Hub::submission(project, 1) });
-    for _ in 0..45 {
+    for _ in 0..125 {
         let first = hub.batch(vec![submission.clone(); 90]).unwrap();
         let effects = (0..90).map(|offset| hub.effect(JobId(first.0 + offset)).unwrap());
         let (starts, plans): (Vec<Fact>, Vec<Fact>) = effects.map(|(start, plan)| (start.into(), plan.into())).unzip();
         hub.batch(starts).unwrap();
         hub.batch(plans).unwrap();
     }
-    // The harness checks the size of each batch.
+    let before = hub.leader.head.batches;
     hub.advance(1_000, |_| ());
+    assert!(hub.leader.head.batches > before + 1, "one batch should not fail all jobs");
     assert_eq!(hub.leader.jobs.load(project).open_count, 0);
 }
 

@@ -408,7 +408,7 @@ fn assert_other_export_format_is_rejected(home: &Home) {
     let file = home.path("version-1.forge");
     std::fs::write(&file, forge_event::codec::frame(1, &forge_event::archive::MAGIC)).expect("write the export");
     let run = home.run(&["log", "verify", &file]).with(1);
-    run.and_error("unsupported format version 1 (this build supports version 5)");
+    run.and_error("unsupported format version 1 (this build supports version ");
 }
 
 fn assert_export_is_served_read_only(home: &Home, log: &str) {
