@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// Delay between attempts to fail a job after a crash.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a check waits for the nodes that have its blobs, before the shard has to be computed again.
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `check` on the result with this digest, and returns the bits of the checks that failed.
 ///
@@ -32,7 +34,8 @@ pub async fn run(
     let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
     let work = move |meter: &Meter| {
         let _running = shared.crashes.mark(id);
-        let view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
+        let mut view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
+        view.retry_for = STORAGE_TIMEOUT;
         check(&meter.watch(&view))
     };
     let checked = async {

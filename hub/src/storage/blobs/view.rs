@@ -20,8 +20,7 @@ use tokio_util::sync::CancellationToken;
 /// Error code for a storage failure, as opposed to a blob with invalid contents.
 pub const UNREADABLE: &str = "blob-unreadable";
 
-/// How long to retry unreachable nodes or an unreachable object store. An effect times out after ten minutes and is
-/// attempted twice.
+/// [`View::retry_for`] of an effect, which times out after ten minutes and is attempted twice.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Maximum number of blobs that a view keeps open.
@@ -36,6 +35,8 @@ pub struct View<'h> {
     stop: &'h CancellationToken,
     project: ProjectId,
     job: Option<JobId>,
+    /// How long to retry unreachable nodes or an unreachable object store.
+    pub retry_for: Duration,
     /// The blobs that were opened last, oldest first.
     open: RefCell<VecDeque<(Digest, File)>>,
 }
@@ -60,7 +61,7 @@ const HEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<'h> View<'h> {
     /// `job` holds any blobs that the adapter writes. They are released when it finishes, unless its result references
-    /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried.
+    /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried by default.
     pub fn new(
         store: &'h BlobStore,
         runtime: Handle,
@@ -68,7 +69,8 @@ impl<'h> View<'h> {
         project: ProjectId,
         job: Option<JobId>,
     ) -> View<'h> {
-        View { store, runtime, stop, project, job, open: RefCell::default() }
+        let retry_for = job.map_or(Duration::ZERO, |_| STORAGE_TIMEOUT);
+        View { store, runtime, stop, project, job, retry_for, open: RefCell::default() }
     }
 
     /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
@@ -89,15 +91,15 @@ impl<'h> View<'h> {
         }
     }
 
-    /// Runs a blob operation, retrying transient errors as long as this node is the leader. A new leader redoes the
-    /// work anyway.
+    /// Runs a blob operation, retrying transient errors. An effect stops once a new leader is going to redo it anyway.
     fn retry<T>(&self, mut operation: impl AsyncFnMut() -> Result<T, BlobError>) -> Result<T, BlobError> {
-        let deadline = Instant::now() + self.job.map_or(Duration::ZERO, |_| STORAGE_TIMEOUT);
+        let deadline = Instant::now() + self.retry_for;
+        let is_needed = || self.job.is_none() || self.store.hub.is_leader();
         block_on(&self.runtime, async {
             loop {
                 match operation().await {
                     result if self.stop.is_cancelled() => return result,
-                    Err(error) if error.is_transient() && self.store.hub.is_leader() && Instant::now() < deadline => {
+                    Err(error) if error.is_transient() && is_needed() && Instant::now() < deadline => {
                         tracing::debug!(%error, "retrying blob operation");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
@@ -198,7 +200,7 @@ impl<'h> View<'h> {
             Ok(None) => {
                 let need = async || self.store.fetch(*digest).await;
                 self.retry(need).map_err(|error| match error {
-                    BlobError::Missing { .. } => Fault::new("blob-missing", error.to_string()),
+                    BlobError::Missing { unreachable: 0, .. } => Fault::new("blob-missing", error.to_string()),
                     other => Fault::new(UNREADABLE, other.to_string()),
                 })
             }
