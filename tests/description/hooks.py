@@ -9,12 +9,19 @@ import requests
 import schemathesis
 from schemathesis.core.parameters import ParameterLocation
 
-# Fields whose validity depends on other fields or on the hub's state (objects, blobs, agents).
+# Fields whose validity depends on other fields or on the hub's state (objects, blobs, agents), or whose syntax is
+# described only in words.
+JOB = ("#/after", "#/requirements/gpu")
+TASK_OPTIONS = ("#/inputs", "#/time_limit", "#/retries", "#/max_failures", "#/max_memory", "#/network", "#/log_limit")
 RELATED = {
-    "submitJob": ("#/spec", "#/shard_cells", "#/verify"),
-    "planJob": ("#/spec", "#/shard_cells", "#/verify"),
-    "inviteAgent": ("#/provider",),
-    "createKey": ("#/project",),
+    "submitJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
+    "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
+    "changeJob": JOB,
+    "retryJob": (*JOB, *TASK_OPTIONS, "#/failed_only"),
+    "inviteAgent": ("#/provider", "#/anchor"),
+    "createKey": ("#/project", "#/provider", "#/scopes"),
+    "revokeCredits": ("#/amount",),
+    "changeRetention": ("#/retire_after",),
     "transferLeader": ("#/node",),
     "signBlob": ("#/range",),
     "requestPayout": ("#/amount",),
