@@ -112,7 +112,9 @@ impl Peers {
         let own = self.hub.node();
         self.statuses.mark_stopped(own, self.run);
         let nodes: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
-        let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node));
+        // A leader that is shutting down too may be trying to hand over to this node.
+        let leader = self.hub.leader().filter(|leader| *leader != own);
+        let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node) || Some(*node) == leader);
         let tell = |node| timeout(FAREWELL_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
         join_all(running.map(tell)).await;
     }
