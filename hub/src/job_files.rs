@@ -1,12 +1,12 @@
 //! The output files of a job that has succeeded, under the paths by which later jobs refer to them.
 
 use crate::handle::Hub;
-use forge_adapters::command::{Output, TaskResult, Tasks};
+use forge_adapters::command::{TaskResult, Tasks};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
 use forge_event::JobId;
 use forge_projections::RowOutcome;
-use forge_projections::adapter::{Blobs, Fault, JobFile, MemoryCause, Metadata};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry};
 use forge_projections::jobs::{Job, JobResult, JobState};
 use serde_json::Value;
 use std::io;
@@ -60,7 +60,7 @@ impl SucceededJob {
         &self,
         hub: &Hub,
         blobs: &dyn Blobs,
-        visit: &mut dyn FnMut(JobFile) -> Result<(), E>,
+        visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let submitted = &self.job.submitted;
         let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
@@ -78,7 +78,7 @@ impl SucceededJob {
         let report = (format.report)(&document, &spec, &Metadata::new()).map_err(|_| malformed())?;
         report.files.iter().try_for_each(|output| {
             let (path, file) = (output_name(&report, output, &self.inputs), output.file);
-            visit(JobFile { path, digest: file.digest, offset: 0, bytes: file.bytes, is_executable: false })
+            visit(TreeEntry::of_blob(path, file.digest, file.bytes))
         })
     }
 
@@ -87,19 +87,16 @@ impl SucceededJob {
         hub: &Hub,
         tasks: &Tasks,
         blobs: &dyn Blobs,
-        visit: &mut dyn FnMut(JobFile) -> Result<(), E>,
+        visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        if tasks.spec().outputs.is_empty() {
+        if tasks.spec().all_outputs().next().is_none() {
             return Ok(());
         }
         let mut visit_row = |task, result: &[u8]| -> Result<(), E> {
             blobs.ensure_wanted()?;
-            let outputs = TaskResult::decode(result).unwrap_or_default().outputs;
+            let outputs = TaskResult::decode(result).unwrap_or_default().outputs.load(blobs)?;
             let paths = tasks.saved_paths(task, &tasks.values(task, blobs)?, &outputs);
-            paths.into_iter().zip(outputs).try_for_each(|(path, Output { contents, executable, .. })| {
-                let (digest, offset, bytes) = (contents.digest, contents.offset, contents.bytes);
-                visit(JobFile { path, digest, offset, bytes, is_executable: executable })
-            })
+            paths.into_iter().zip(outputs).try_for_each(|(path, output)| visit(TreeEntry { path, ..output }))
         };
         let scanned = hub.retired().scan(|reader| {
             let mut count = 0;

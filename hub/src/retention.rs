@@ -6,6 +6,7 @@
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use forge_event::*;
+use forge_projections::tenants::UNCLAIMED_TIME_MAX;
 use forge_projections::{Command, World};
 use futures::StreamExt;
 use std::collections::BTreeMap;
@@ -58,12 +59,16 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
         world.has_expired(project, cutoff, now).then_some((project, cutoff))
     };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
-    if cutoffs.is_empty() {
+    let unclaimed = world.tenants.blobs().unclaimed().take_while(|(since, _)| since.after(UNCLAIMED_TIME_MAX) <= now);
+    let unclaimed: Vec<Event> =
+        unclaimed.take(EXPIRED_MAX).map(|(_, (project, digest))| BlobDeleted { project, digest }.into()).collect();
+    if cutoffs.is_empty() && unclaimed.is_empty() {
         return Ok(0);
     }
     let reader = hub.clone();
     let expired = spawn_blocking(move || expired(&reader, &world, &cutoffs)).await.map_err(io::Error::other)??;
-    let deletions = futures::stream::iter(expired).map(|event| hub.command_as_leader(Command::Fact(event.into())));
+    let deletions = futures::stream::iter([expired, unclaimed].concat())
+        .map(|event| hub.command_as_leader(Command::Fact(event.into())));
     let outcomes: Vec<bool> = deletions.buffer_unordered(IN_FLIGHT_MAX).map(|outcome| outcome.is_ok()).collect().await;
     Ok(outcomes.into_iter().filter(|was_deleted| *was_deleted).count())
 }

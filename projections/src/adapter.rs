@@ -5,13 +5,13 @@
 
 mod costs;
 mod fault;
-mod job_file;
 mod policy;
+mod tree;
 
 pub use costs::ShardCosts;
 pub use fault::Fault;
-pub use job_file::JobFile;
 pub use policy::{ExecutionPolicy, Reproducibility, TaskOutcome, TaskPolicy, TaskVerdict};
+pub use tree::{EntryKind, Slice, TreeEntry};
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -108,14 +108,6 @@ pub trait Blobs {
     /// # Errors
     /// `blob-missing`.
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault>;
-
-    /// Like [`Blobs::bytes`], for a blob that will not be read. The hub then need not fetch it.
-    ///
-    /// # Errors
-    /// `blob-missing`.
-    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
-        self.bytes(digest)
-    }
 
     /// Fills `buffer` from a blob, starting at offset `first`.
     ///
@@ -272,7 +264,7 @@ pub trait Adapter: Sync + Send + Debug {
         &self,
         spec: &[u8],
         hints: PlanHints,
-        _files: &[JobFile],
+        _files: &[TreeEntry],
         blobs: &dyn Blobs,
     ) -> Result<Plan, Fault> {
         self.plan(&JobProgress::new(spec), hints, blobs)

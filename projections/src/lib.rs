@@ -44,4 +44,4 @@ pub use rejection::{FieldFault, Rejection};
 pub use remedy::Remedy;
 pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
 pub use world::{AccumulatorUsage, EventMetadata, ShardPart, StateDigest, World, job_of};
-pub use world::{RetiredChange, RetiredJob, RowOutcome, TaskRow};
+pub use world::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow};

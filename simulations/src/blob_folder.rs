@@ -44,6 +44,16 @@ impl BlobFolder {
         files.filter_map(|file| digest::unhex(file.file_name().to_str()?).map(Digest)).collect()
     }
 
+    /// Flips one bit in the file of a blob. `random` chooses which.
+    pub fn rot(&self, digest: &Digest, random: u64) {
+        let path = self.path().join(&digest.hex()[..2]).join(digest.hex());
+        let mut bytes = fs::read(&path).expect("the node has the blob");
+        if let Some(at) = (random as usize).checked_rem(bytes.len()) {
+            bytes[at] ^= 1 << (random % 8);
+        }
+        fs::write(path, bytes).expect(WRITABLE);
+    }
+
     pub fn copy(&self) -> BlobFolder {
         let copy = BlobFolder::default();
         copy_files(&self.path(), &copy.path()).expect(WRITABLE);

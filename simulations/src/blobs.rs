@@ -111,7 +111,7 @@ async fn authorise(
     }
 }
 
-async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<(), TransferError> {
+pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<(), TransferError> {
     let (digest, bytes) = (Digest::of(&body), body.len() as u64);
     let uploader = authorise((&hub, &store), &access, "PUT", &digest).await?;
     let (writer, owner) = match uploader {
@@ -129,7 +129,8 @@ async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<
     blobs::receive(dir, &owner, digest, 0, parts).await.map_err(|_| TransferError::Transient)?;
     let by = RequestOrigin { key: forge_rule_simulations::origin("").key, ..RequestOrigin::default() };
     let job = uploader.map(|(_, lease)| lease.job);
-    let blob = BlobRecorded { project: PROJECT, digest, bytes, job, uploader, ..BlobRecorded::default() };
+    let is_implicit = uploader.is_none() && digest.0[0] < 64;
+    let blob = BlobRecorded { project: PROJECT, digest, bytes, job, uploader, is_implicit, ..BlobRecorded::default() };
     store.record(uploader.is_none().then_some(by), blob).await.map(drop).map_err(|error| match error {
         BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { .. })) => TransferError::OverQuota,
         _ => TransferError::Transient,

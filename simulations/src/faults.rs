@@ -11,6 +11,7 @@ use forge_event::codec::encode_batch;
 use forge_event::*;
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -135,6 +136,7 @@ impl FaultInjector {
             Fault::Transfer => self.transfer().await,
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
             Fault::Rollback { target, age_ms, is_purged } => self.roll_back(self.node(target), age_ms, is_purged).await,
+            Fault::BitRot { target } => self.rot(self.node(target)).await,
             Fault::Prune => self.prune().await,
             Fault::StaleBatch => self.append_stale_batch().await,
             Fault::AgentOffline { agent, for_ms } => {
@@ -177,6 +179,19 @@ impl FaultInjector {
         for other in others {
             self.network.reconnect(here, *other);
             self.network.reconnect(*other, here);
+        }
+    }
+
+    async fn rot(&self, node: u64) {
+        let mut rotten = BTreeSet::new();
+        loop {
+            let everywhere = (1..=NODES).map(|node| self.cluster.blob_files(node)).reduce(|a, b| &a & &b);
+            everywhere
+                .iter()
+                .flatten()
+                .filter(|digest| rotten.insert(**digest))
+                .for_each(|digest| self.cluster.rot(node, digest));
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 

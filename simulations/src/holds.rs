@@ -1,5 +1,6 @@
 //! What holds each of the project's blobs, computed from events without the hub's index.
 
+use forge_event::JobSucceeded;
 use forge_event::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Holds {
     sizes: BTreeMap<Digest, u64>,
     uploads: BTreeSet<Digest>,
+    /// The blobs that were uploaded implicitly, and whether no job has used them since.
+    implicit: BTreeMap<Digest, bool>,
     /// The inputs of each open job and what it has written, and whether it has named them as outputs.
     open: BTreeMap<(JobId, Digest), bool>,
-    /// The outputs of the jobs that have succeeded.
+    /// The outputs of the jobs that have succeeded, and the implicit uploads of all that have ended.
     outputs: BTreeSet<(JobId, Digest)>,
 }
 
@@ -20,21 +23,32 @@ impl Holds {
                 self.sizes.insert(e.digest, e.bytes);
                 match e.job {
                     Some(job) => *self.open.entry((job, e.digest)).or_default() |= e.name.is_some(),
+                    None if e.is_implicit => drop(self.implicit.insert(e.digest, true)),
                     None => drop(self.uploads.insert(e.digest)),
                 }
             }
-            Event::BlobDeleted(e) => drop(self.uploads.remove(&e.digest)),
+            Event::BlobDeleted(e) => {
+                self.uploads.remove(&e.digest);
+                self.implicit.remove(&e.digest);
+            }
             Event::JobSubmitted(e) => {
+                self.implicit.iter_mut().for_each(|(digest, is_unclaimed)| *is_unclaimed &= !e.inputs.contains(digest));
                 self.open.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
             }
-            Event::JobSucceeded(e) => {
-                let held = self.open.extract_if(.., |(job, _), _| *job == e.job);
-                self.outputs.extend(held.filter(|(_, is_output)| *is_output).map(|(hold, _)| hold));
+            Event::JobSucceeded(JobSucceeded { job, .. })
+            | Event::JobFailed(JobFailed { job, .. })
+            | Event::JobCancelled(JobCancelled { job, .. }) => {
+                for (hold, is_output) in self.open.extract_if(.., |(holder, _), _| holder == job) {
+                    if (is_output && matches!(event, Event::JobSucceeded(_))) || self.implicit.contains_key(&hold.1) {
+                        self.outputs.insert(hold);
+                    }
+                }
             }
-            Event::JobFailed(JobFailed { job, .. }) | Event::JobCancelled(JobCancelled { job, .. }) => {
-                self.open.retain(|(holder, _), _| holder != job);
+            Event::JobDeleted(e) => {
+                self.outputs.retain(|(holder, _)| *holder != e.job);
+                let held = self.sizes();
+                self.implicit.retain(|digest, _| held.contains_key(digest));
             }
-            Event::JobDeleted(e) => self.outputs.retain(|(holder, _)| *holder != e.job),
             _ => {}
         }
     }
@@ -46,6 +60,7 @@ impl Holds {
     /// Returns the size of every blob that is held, which is 0 if it was never recorded.
     pub fn sizes(&self) -> BTreeMap<Digest, u64> {
         let held = self.open.keys().chain(&self.outputs).map(|(_, digest)| digest).chain(&self.uploads);
-        held.map(|digest| (*digest, self.sizes.get(digest).copied().unwrap_or(0))).collect()
+        let unclaimed = self.implicit.iter().filter(|(_, is_unclaimed)| **is_unclaimed).map(|(digest, _)| digest);
+        held.chain(unclaimed).map(|digest| (*digest, self.sizes.get(digest).copied().unwrap_or(0))).collect()
     }
 }

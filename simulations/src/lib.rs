@@ -15,6 +15,7 @@ pub mod churn;
 pub mod clients;
 pub mod clock;
 pub mod disk;
+mod durability;
 mod faults;
 pub mod files;
 mod holds;
@@ -48,6 +49,8 @@ pub struct Options {
     pub keep_lines: bool,
     /// Inject no faults.
     pub without_faults: bool,
+    /// Replace nodes and disks while files are uploaded, instead of running jobs.
+    pub durability: bool,
     /// Run long shards among short ones, instead of the usual jobs and faults.
     pub long_shards: Option<long_shards::LongShards>,
 }

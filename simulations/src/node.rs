@@ -13,6 +13,7 @@ use crate::rng::SimRng;
 use crate::storage::{Image, Storage};
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, Digest, EventIndex, LeaseId, NodeId, Runs};
+use forge_hub::cluster::peers::Peers;
 use forge_hub::dispatcher::{self, Dispatcher, RestAccess, SessionEvent, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::handle::retired::RetiredJobs;
@@ -85,6 +86,7 @@ struct Running {
     start_number: u64,
     hub: Hub,
     blobs: BlobStore,
+    peers: Peers,
     log: Arc<RaftLog>,
     committed: Arc<CommittedWorld>,
     alive: Arc<AtomicBool>,
@@ -155,6 +157,24 @@ impl Cluster {
 
     pub fn blobs(&self, node: u64) -> Option<BlobStore> {
         lock(&self.0.nodes)[&node].running.as_ref().map(|r| r.blobs.clone())
+    }
+
+    pub fn peers(&self, node: u64) -> Option<Peers> {
+        lock(&self.0.nodes)[&node].running.as_ref().map(|r| r.peers.clone())
+    }
+
+    /// Flips a bit in a node's copy of a blob.
+    pub fn rot(&self, node: u64, digest: &Digest) {
+        let mut nodes = lock(&self.0.nodes);
+        let slot = nodes.get_mut(&node).expect("the node exists");
+        slot.blob_folder.rot(digest, slot.rng.below(u32::MAX.into()));
+        self.0.trace.count_fault("bit flipped in a blob");
+    }
+
+    /// Crashes a node, and gives it an empty disk for its blobs.
+    pub fn lose_blobs(&self, node: u64) {
+        self.crash(node);
+        lock(&self.0.nodes).get_mut(&node).expect("the node exists").blob_folder = BlobFolder::default();
     }
 
     pub fn log(&self, node: u64) -> Option<Arc<RaftLog>> {
@@ -302,13 +322,13 @@ impl Cluster {
             resources,
             stop: stop.clone(),
         });
-        let core::Core { hub, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
+        let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
         tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
         tasks.spawn(blobs::scrub(blobs.clone(), None, metrics, stop.clone()));
         tasks.spawn(prune::run(hub.clone(), PastStates::new(hub.clone(), budget)));
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
-        let running = Running { start_number, hub, blobs, log, committed, alive, stop, tasks };
+        let running = Running { start_number, hub, blobs, peers, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true

@@ -279,7 +279,7 @@ impl Machine for ObservedMachine {
         let entry = known.map_or(0, |(_, entry)| entry);
         let known = known.map(|(head, _)| head);
         self.oracle.observe(&Observation::Restored { node: self.node, head, known, from_peer, entry });
-        if from_peer && self.inner.read(|world| world.jobs.has_records_on_disk()) {
+        if from_peer && self.inner.read(|world| world.has_records_on_disk()) {
             self.trace.count_workload("retired jobs received");
         }
         self.oracle.check_projection(self.node, &self.inner, false);

@@ -110,6 +110,10 @@ pub enum Fault {
     },
     /// An operator prunes the segments that the leader has archived.
     Prune,
+    /// A bit flips in the node's copy of every blob that all nodes have, from now on.
+    BitRot {
+        target: Target,
+    },
     /// The agent can reach no node for `for_ms`, and keeps computing.
     AgentOffline {
         agent: u64,
@@ -194,11 +198,13 @@ fn schedule(rng: &mut SimRng, period_ms: u64, period_count: u64) -> Vec<(u64, Fa
     for from_ms in (0..period_count).map(|period| period * period_ms) {
         all.extend(period(rng, period_ms).into_iter().map(|(at_ms, fault)| (from_ms + at_ms, fault)));
     }
-    // At most once, because a second rollback could take the only remaining copy of a blob.
+    // At most once, because a second loss could take the only remaining copy of a blob.
     if rng.chance(600) {
         let rollback =
             Fault::Rollback { target: target(rng), age_ms: rng.between(200, 3_000), is_purged: rng.chance(500) };
         all.push((rng.between(0, period_count * period_ms - 5_000), rollback));
+    } else {
+        all.push((rng.between(0, 3_000), Fault::BitRot { target: target(rng) }));
     }
     all.sort_by_key(|(at_ms, _)| *at_ms);
     all

@@ -61,6 +61,10 @@ async fn run_simulation(plan: &Plan, options: Options) -> Report {
     let seen = oracle.clone();
     let on_promise = std::sync::Arc::new(move |node, term| seen.observe(&Observation::Promised { node, term }));
     let network = Network::new(SimRng::of(plan.seed, "network"), trace.clone(), on_promise);
+    if options.durability {
+        crate::durability::run(plan, network, &oracle, &trace).await;
+        return report(plan, &oracle, &trace, trace.now_us() / 1000);
+    }
     let cluster = Cluster::new(plan, network.clone(), oracle.clone(), trace.clone());
     let mut tasks = JoinSet::new();
     if let Err(what) = run_scenario(plan, &cluster, &network, &oracle, &trace, &mut tasks).await {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod determinism;
+mod durability;
 mod long_shards;
 mod pruning;
 mod quic;

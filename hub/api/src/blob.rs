@@ -14,6 +14,8 @@ use utoipa::ToSchema;
 
 /// Maximum number of digests per request.
 pub const DIGESTS_MAX: usize = 1000;
+/// Set to `1` on an upload that belongs to the jobs that use it.
+pub const IMPLICIT_HEADER: &str = "forge-implicit";
 /// Maximum number of jobs that are listed for one blob.
 const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
@@ -88,9 +90,9 @@ pub struct Blob {
     #[schema(example = "sst_1998.nc")]
     pub name: Option<String>,
     pub media_type: String,
-    /// Whether a client uploaded the blob. If not, it is deleted with the last of its jobs.
+    /// Whether a client uploaded the blob explicitly. If not, it is deleted with the last of its jobs.
     pub uploaded: bool,
-    /// Up to 10 of the jobs that hold the blob: open jobs that use it, and finished ones whose output it is.
+    /// Up to 10 of the jobs that hold the blob: open jobs that use it, and finished ones whose output or implicit upload it is.
     pub jobs: Vec<String>,
     /// When the blob was last stored, or a job that used it finished.
     pub last_used_at: String,
@@ -104,7 +106,7 @@ impl Blob {
         let blobs = world.tenants.blobs();
         let blob = blobs.visible(project, digest)?;
         let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
-        let expiry = world.expiry_of(project, blob.used_at).filter(|_| jobs.is_empty());
+        let expiry = world.expiry_of_blob(project, blob).filter(|_| jobs.is_empty());
         Some(Blob {
             digest: digest.to_string(),
             bytes: blob.bytes,

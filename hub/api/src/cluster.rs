@@ -1,5 +1,6 @@
 //! The cluster, its nodes and their health.
 
+use crate::readable::{bytes, counted, grouped};
 use forge_event::named;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ named! {
         Learner = "learner",
         Follower = "follower",
         Leader = "leader",
-        /// Removed, but the cluster still needs its vote.
+        /// Removed, but the cluster still needs its vote or its files.
         Leaving = "leaving",
     }
 }
@@ -22,10 +23,14 @@ named! {
     /// A node's health, as seen by the node that served the request.
     #[derive(ToSchema)]
     pub enum MemberState {
-        /// Replicating and caught up. Only healthy voters count towards the failure tolerance.
+        /// Caught up, with a copy of every file. Only healthy voters count towards the failure tolerance.
         Healthy = "healthy",
         /// Far behind, but catching up.
         Lagging = "lagging",
+        /// Caught up with the log, but still checking or copying files.
+        Syncing = "syncing",
+        /// Unable to store or read files. See the member's `files.error`.
+        Degraded = "degraded",
         /// Responding, but not storing log entries, for example because its disk is full.
         Stalled = "stalled",
         /// Rolled back to an earlier copy of its data. It does not vote until it has caught up.
@@ -65,6 +70,39 @@ pub struct Member {
     pub peers: String,
     /// The node has archived and verified the log up to this index.
     pub archived_index: u64,
+    /// Null while the node is unreachable.
+    pub files: Option<MemberFiles>,
+}
+
+/// A node's copies of the cluster's blobs, as of its last check. The counts are 0 with an object store.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct MemberFiles {
+    /// Number of blobs that it should have.
+    pub total: u64,
+    /// Those that it has yet to copy, and their size.
+    pub missing: u64,
+    pub missing_bytes: u64,
+    /// Those of the missing ones that it has failed to copy, usually because only an unreachable node has them.
+    pub blocked: u64,
+    /// Why it cannot store or read files.
+    pub error: Option<String>,
+}
+
+impl MemberFiles {
+    /// Describes the progress in a few words.
+    pub fn progress(&self) -> String {
+        let (present, total) = (grouped(self.total - self.missing), grouped(self.total));
+        if self.missing == 0 { total } else { format!("{present} of {total} ({} to go)", bytes(self.missing_bytes)) }
+    }
+
+    /// Says what needs an operator's attention, as a predicate for the node.
+    pub fn problem(&self) -> Option<String> {
+        let blocked = || format!("needs {} that no reachable node has", counted(self.blocked, "file"));
+        self.error
+            .as_ref()
+            .map(|error| format!("cannot store or read files: {error}"))
+            .or((self.blocked > 0).then(blocked))
+    }
 }
 
 /// Health of the Raft quorum.
@@ -72,9 +110,9 @@ pub struct Member {
 pub struct Quorum {
     /// Number of voters required for a majority.
     pub size: u64,
-    /// Number of voters that are replicating and caught up.
+    /// Number of voters that are caught up and have every file.
     pub healthy: u64,
-    /// Number of additional voters that can fail without losing the quorum.
+    /// Number of additional voters that can fail without losing the quorum or a file.
     pub failure_tolerance: u64,
 }
 
@@ -107,8 +145,22 @@ pub struct Cluster {
 pub struct Damage {
     /// Inclusive ranges of unreadable events.
     pub events: Vec<[u64; 2]>,
-    /// Number of blobs without an intact copy on any reachable node. Upload them again to restore them.
+    /// Number of blobs of which no node has an intact copy.
     pub blobs: u64,
+    /// Up to 100 of them.
+    pub lost: Vec<LostBlob>,
+}
+
+/// A blob of which no node has an intact copy. Uploading it again restores it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LostBlob {
+    pub digest: String,
+    pub bytes: u64,
+    /// Null for the logs and outputs of tasks.
+    pub name: Option<String>,
+    pub projects: Vec<String>,
+    /// Up to 100 of the jobs whose input or output it is.
+    pub jobs: Vec<String>,
 }
 
 /// How far the node that served the request has pruned the log.

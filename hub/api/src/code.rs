@@ -62,6 +62,9 @@ codes! {
     DigestMismatch "digest-mismatch" 422 no "Checksum mismatch"
         "A blob is addressed by the BLAKE3 digest of its contents, and the uploaded data has a different digest. Nothing was stored. Hash the file again and repeat the upload."
         "checksum mismatch: expected blake3:90aa…, got blake3:41c7…; nothing was stored";
+    BlobLost "blob-lost" 404 no "File lost"
+        "No node has an intact copy of the file. `forge cluster status` lists lost files with the jobs that they affect. Upload an input again, or submit the job again to replace an output."
+        "blob blake3:41c7… is lost: no node has an intact copy";
     BlobMissing "blob-missing" 422 no "Input blob not found"
         "A spec can only refer to blobs in its own project. Upload the file first: `forge blob put FILE` prints its digest."
         "#/spec/A: the project has no blob blake3:41c7…";
@@ -164,8 +167,8 @@ codes! {
     Draining "draining" 503 yes "Node shutting down"
         "The node is draining its connections. Nothing was applied. Try another node."
         "node n2 is draining";
-    StorageDegraded "storage-degraded" 503 yes "Low disk space"
-        "The node rejects writes until disk space is freed, but it continues to serve reads. Nothing was applied."
+    StorageDegraded "storage-degraded" 503 yes "Storage degraded"
+        "The node's disk is full or failing, or the node is repairing a damaged file. Nothing was applied. Try again or use another node; `forge cluster status` shows the cause."
         "node n2 is low on disk space";
     BlobStoreUnavailable "blob-store-unavailable" 503 yes "Blob store unavailable"
         "The object store is unreachable or denies access to this node or, in a cluster without an object store, a node that may have the blob is unreachable. See the node's log for the cause. Nothing was applied. An interrupted upload can be resumed from the offset that a HEAD request returns."

@@ -58,6 +58,7 @@ pub mod table;
 pub mod task;
 pub mod task_log;
 pub mod text;
+pub mod tree;
 pub mod verification;
 
 pub use code::Code;

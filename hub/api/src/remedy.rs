@@ -223,7 +223,8 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
         "missing_output" => {
             row!("declare outputs relative to the program's working directory", "--output PATH", "outputs=")
         }
-        "unsafe_output" => row!("write regular files, or put links and special files into an archive"),
+        "unsafe_output" => row!("make the link's target an output too, or leave the link or special file out"),
+        "blob-lost" => row!("upload the file again or, if it is an output, submit its job again"),
         "too_many_outputs" => row!("put the files into an archive, and declare that as the output"),
         "lost" => row!("check why its agents crashed or disconnected, then retry"),
         "not_started" => row!("check that the agents can run the program and install what it needs"),

@@ -245,8 +245,13 @@ request! {
         /// The export's last event, which must be the end of an archive segment.
         last: u64 = required(Type::Integer(1..=u64::MAX)),
         /// The head that `forge log verify` prints for the export.
-        head: String = required(id::<Digest>("a BLAKE3 digest", HEAD_EXAMPLE)),
+        head: String = required(head()),
     }
+}
+
+fn head() -> Type {
+    let keywords = serde_json::json!({"pattern": "^blake3:[0-9a-f]{64}$"});
+    crate::fields::formats::format("a BLAKE3 digest", HEAD_EXAMPLE, keywords, |text| text.parse::<Digest>().is_ok())
 }
 
 const HEAD_EXAMPLE: &str = "blake3:af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";

@@ -210,7 +210,9 @@ fn cause(task: &Task) -> Option<Cell> {
 }
 
 fn outputs(task: &Task) -> Option<Cell> {
-    let paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
+    let count = crate::readable::counted(task.output_count.into(), "file");
+    let mut paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
+    paths.extend((paths.len() < task.output_count as usize).then_some(&*count));
     match paths.split_first()? {
         (only, []) => Cell::of(*only),
         (first, rest) => Some(Cell::Worded(paths.join(";"), format!("{first} and {} more", rest.len()))),

@@ -1,12 +1,13 @@
 //! The tasks of a `command` or `python` job.
 
 use crate::job::TaskProgress;
+use crate::readable::grouped;
 use crate::readable::{binary_bytes, span};
 use crate::remedy::{self, Suggestion};
 use crate::text;
-use forge_adapters::command::{
-    Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, TaskResult, TaskValue, Tasks,
-};
+use crate::tree::FileEntry;
+use forge_adapters::command::{Log, Outcome, PATH_BYTES_MAX, TaskResult, TaskValue, Tasks};
+use forge_adapters::command::{Outputs, TREE_ENTRIES_MAX, TreeEntry, tree_digest};
 use forge_event::{Abandonment, named};
 use forge_projections::explain::message;
 use forge_projections::{RowOutcome, TaskRow};
@@ -15,7 +16,9 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 /// Maximum length of a failure's `detail`, which may quote a path.
-const DETAIL_BYTES_MAX: usize = 2 * PATH_BYTES_MAX;
+const DETAIL_BYTES_MAX: usize = 3 * PATH_BYTES_MAX;
+/// Maximum number of outputs that a list of tasks shows for one of them, which it can do without reading a blob.
+pub const LISTED_OUTPUTS_MAX: usize = Outputs::INLINE_MAX;
 /// The signals that have the same number on every Unix.
 const SIGNALS: [(u8, &str); 10] = [
     (1, "SIGHUP"),
@@ -61,9 +64,9 @@ named! {
         OutOfDisk = "out_of_disk",
         /// The program succeeded, but nothing matches one of the declared outputs.
         MissingOutput = "missing_output",
-        /// An output is a symbolic link or a special file, or has an unsafe name.
+        /// An output is a special file or a link that cannot be kept, or has an unsafe name.
         UnsafeOutput = "unsafe_output",
-        /// The task has more output files than a result can list.
+        /// The task has more than 100,000 output files.
         TooManyOutputs = "too_many_outputs",
         /// Its agents crashed or stopped responding.
         Lost = "lost",
@@ -75,15 +78,12 @@ named! {
 /// A file that a task has produced. Download it from `/v1/jobs/{id}/tasks/{task}/files/{path}`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskOutput {
-    /// Relative to the task's folder.
-    #[schema(example = "plot.png")]
-    pub path: String,
+    #[serde(flatten)]
+    pub entry: FileEntry,
     /// Where the file goes among the outputs of the whole job: `path` if the pattern that declares it differs between all
     /// tasks, and otherwise `path` in a folder named after the task.
     #[schema(example = "17/plot.png")]
     pub saved_path: String,
-    pub bytes: u64,
-    pub executable: bool,
 }
 
 /// One run of a command with one combination of parameters, or a batch of calls of a Python function.
@@ -120,7 +120,11 @@ pub struct Task {
     /// The number of that attempt, from 1.
     pub attempt: Option<u16>,
     pub finished_at: Option<String>,
+    /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
+    pub output_count: u32,
+    /// The digest of all `outputs`, or null if none is listed. It covers paths, contents, executable bits and links.
+    pub outputs_digest: Option<String>,
     /// How much the program wrote, including what was omitted from the log.
     pub stdout_bytes: Option<u64>,
     pub stderr_bytes: Option<u64>,
@@ -129,6 +133,13 @@ pub struct Task {
 }
 
 impl Task {
+    /// Lists the task's outputs, given its [`Tasks::values`].
+    pub fn set_outputs(&mut self, tasks: &Tasks, values: &[String], entries: Vec<TreeEntry>) {
+        self.outputs_digest = Some(tree_digest(&entries).to_string());
+        let outputs = tasks.saved_paths(self.task, values, &entries).into_iter().zip(entries);
+        self.outputs = outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect();
+    }
+
     /// Builds a task from its [`Tasks::values`] and, if it has finished, its row. The caller sets `state`, `agent` and
     /// `attempt`, which depend on the scheduler until then.
     pub fn of(tasks: &Tasks, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
@@ -141,7 +152,7 @@ impl Task {
             && let Some(result) = TaskResult::decode(bytes)
         {
             let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
-            let saved_paths = tasks.saved_paths(number, &values, &result.outputs);
+
             task.value_bytes = result.value.as_ref().map(TaskValue::bytes);
             task.exit_code = result.exit_code();
             task.fields = result.parsed_fields();
@@ -149,12 +160,7 @@ impl Task {
             task.peak_memory_bytes = result.sampled_memory_bytes();
             task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
             (task.stdout_bytes, task.stderr_bytes) = (written(result.stdout), written(result.stderr));
-            task.outputs.extend(result.outputs.into_iter().zip(saved_paths).map(|(output, saved_path)| TaskOutput {
-                path: output.path,
-                saved_path,
-                bytes: output.contents.bytes,
-                executable: output.executable,
-            }));
+            task.output_count = result.outputs.count() as u32;
         }
         let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
         Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
@@ -205,17 +211,25 @@ impl TaskFailure {
                 failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}, with a peak of {peak}"))
             }
             Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of scratch space"),
-            Outcome::MissingOutput(pattern) => {
-                failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`"))
+            Outcome::MissingOutput { pattern, written, written_count } => {
+                let names: Vec<String> = written.lines().map(|path| format!("`{path}`")).collect();
+                let instead = match u64::from(written_count).saturating_sub(names.len() as u64) {
+                    _ if names.is_empty() => "no other files".into(),
+                    0 => names.join(", "),
+                    more => format!("{} and {} more", names.join(", "), grouped(more)),
+                };
+                failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`; it wrote {instead}"))
             }
             Outcome::UnsafeOutput(path) => failure(
                 Cause::UnsafeOutput,
-                &format!("the output `{path}` is a link or a special file, or has an unsafe name"),
+                &format!(
+                    "the output `{path}` is unreadable or a special file, links to something that is not an output, or has an unsafe name"
+                ),
             ),
             Outcome::TooManyOutputs => {
                 let detail = format!(
-                    "produced more than {OUTPUTS_MAX} output files or {} KiB of paths, so none was kept",
-                    OUTPUT_PATHS_BYTES_MAX >> 10
+                    "exceeded the limit of {} output files, so only some were kept",
+                    grouped(TREE_ENTRIES_MAX as u64)
                 );
                 failure(Cause::TooManyOutputs, &detail)
             }
@@ -315,7 +329,13 @@ mod tests {
         use Outcome::*;
         let name = String::new;
         let of_programs = [Exited(1), Signalled(9), Timeout, OutOfMemory, OutOfDisk];
-        let others = [MissingOutput(name()), UnsafeOutput(name()), TooManyOutputs, Raised(name()), NoReturn];
+        let others = [
+            MissingOutput { pattern: name(), written: name(), written_count: 1 },
+            UnsafeOutput(name()),
+            TooManyOutputs,
+            Raised(name()),
+            NoReturn,
+        ];
         for outcome in of_programs.into_iter().chain(others) {
             let result = TaskResult { outcome, ..TaskResult::default() };
             let row = TaskRow {

@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::transfer::{Transfer, with_idle_timeout};
 use bytes::Bytes;
+use forge_api::blob::IMPLICIT_HEADER;
 use forge_api::file::{OCTET_STREAM, content_disposition, name_in};
 use forge_api::{Code, Problem};
 use forge_event::Digest;
@@ -36,6 +37,14 @@ pub struct BlobStat {
     pub media_type: String,
 }
 
+/// How long the hub keeps an upload.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Keep {
+    UntilDeleted,
+    /// As long as the jobs that use it.
+    WithJobs,
+}
+
 /// Receives the chunks of a download, in order and once each.
 type Sink<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send);
 
@@ -59,30 +68,36 @@ pub fn partial_path(file: &Path) -> Result<PathBuf> {
 
 impl Client {
     /// Uploads a file unless the project already has it. Returns its digest and its size in bytes.
-    pub async fn upload(&self, file: &Path) -> Result<(Digest, u64)> {
+    pub async fn upload(&self, file: &Path, keep: Keep) -> Result<(Digest, u64)> {
         let digest = hash_file(file)?;
-        Ok((digest, self.put_file(digest, file, Arc::default()).await?))
+        Ok((digest, self.put_file(digest, file, keep, Arc::default()).await?))
     }
 
     /// Uploads a file under its name, resuming a partial upload if there is one, and counts the bytes in `sent`.
     /// Returns the file's size in bytes.
-    pub fn put_file<'a>(&'a self, digest: Digest, file: &'a Path, sent: Arc<AtomicU64>) -> BoxFuture<'a, Result<u64>> {
+    pub fn put_file<'a>(
+        &'a self,
+        digest: Digest,
+        file: &'a Path,
+        keep: Keep,
+        sent: Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let length = tokio::fs::metadata(file).await.map_err(Error::file(file))?.len();
             let path = format!("/v1/blobs/{digest}");
             let mut transfer = self.transfer(&path);
-            while let Err(error) = resume_upload(&transfer, file, length, sent.clone()).await {
+            while let Err(error) = resume_upload(&transfer, file, keep, length, sent.clone()).await {
                 transfer.fail_over(error).await?;
             }
             Ok(length)
         })
     }
 
-    /// Uploads a blob that is small enough to be kept in memory, and to be sent again from its start.
+    /// Uploads an input of a job that is small enough to be kept in memory, and to be sent again from its start.
     pub async fn put_bytes(&self, digest: &Digest, name: Option<&str>, contents: Bytes) -> Result<()> {
         let path = format!("/v1/blobs/{digest}");
         let mut transfer = self.transfer(&path);
-        while let Err(error) = transfer.send(put(&transfer, name).body(contents.clone())).await {
+        while let Err(error) = transfer.send(put(&transfer, Keep::WithJobs, name).body(contents.clone())).await {
             transfer.fail_over(error).await?;
         }
         Ok(())
@@ -109,17 +124,6 @@ impl Client {
         saved.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
     }
 
-    /// Writes what `path` serves to an empty file, and fails unless that is exactly `bytes` long.
-    pub async fn download_into(&self, path: &str, bytes: u64, mut file: &File) -> Result<()> {
-        let wrong_size = || Error::InvalidResponse(format!("{path} does not have {bytes} bytes"));
-        let mut remaining = bytes;
-        let mut write = |chunk: &[u8]| {
-            remaining = remaining.checked_sub(chunk.len() as u64).ok_or_else(wrong_size)?;
-            file.write_all(chunk).map_err(Error::file(path.as_ref()))
-        };
-        if bytes == 0 || self.receive(path, &mut write).await? == bytes { Ok(()) } else { Err(wrong_size()) }
-    }
-
     /// Describes a blob, or returns `None` if the project does not have it.
     pub async fn stat_blob(&self, digest: Digest) -> Result<Option<BlobStat>> {
         let path = format!("/v1/blobs/{digest}");
@@ -132,7 +136,8 @@ impl Client {
         }
     }
 
-    fn receive<'a>(&'a self, path: &'a str, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
+    /// Passes what `path` serves to `sink`, and returns its size. The caller has to verify it.
+    pub fn receive<'a>(&'a self, path: &'a str, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let (mut transfer, mut at) = (self.transfer(path), 0);
             while let Err(error) = resume_download(&mut transfer, &mut at, sink).await {
@@ -147,12 +152,19 @@ impl Client {
     }
 }
 
-fn put(transfer: &Transfer<'_>, name: Option<&str>) -> reqwest::RequestBuilder {
+fn put(transfer: &Transfer<'_>, keep: Keep, name: Option<&str>) -> reqwest::RequestBuilder {
     let request = transfer.request(Method::PUT).header("content-type", OCTET_STREAM);
+    let request = if keep == Keep::WithJobs { request.header(IMPLICIT_HEADER, "1") } else { request };
     request.header("content-disposition", content_disposition(name))
 }
 
-async fn resume_upload(transfer: &Transfer<'_>, file: &Path, length: u64, sent: Arc<AtomicU64>) -> Result<()> {
+async fn resume_upload(
+    transfer: &Transfer<'_>,
+    file: &Path,
+    keep: Keep,
+    length: u64,
+    sent: Arc<AtomicU64>,
+) -> Result<()> {
     let existing = transfer.probe(transfer.request(Method::HEAD)).await?;
     let offset = header(&existing, "upload-offset").and_then(|offset| offset.parse::<u64>().ok());
     // If the project already has the blob, the request has no body and only sets the name.
@@ -163,7 +175,7 @@ async fn resume_upload(transfer: &Transfer<'_>, file: &Path, length: u64, sent: 
     let chunks = ReaderStream::with_capacity(open, READ_BYTES).inspect_ok(move |chunk: &Bytes| {
         sent.fetch_add(chunk.len() as u64, Ordering::Relaxed);
     });
-    let request = put(transfer, file.file_name().map(|name| name.to_string_lossy()).as_deref());
+    let request = put(transfer, keep, file.file_name().map(|name| name.to_string_lossy()).as_deref());
     let request = request.header("content-length", length - from).header("upload-offset", from);
     transfer.send(request.body(reqwest::Body::wrap_stream(chunks))).await.map(drop)
 }

@@ -14,7 +14,7 @@ mod resources;
 mod tests;
 mod transfer;
 
-pub use blobs::{BlobStat, hash_file, partial_path};
+pub use blobs::{BlobStat, Keep, hash_file, partial_path};
 pub use body::{Body, parse_json};
 pub use client::Client;
 pub use config::{Config, Notice, Observer, Timeouts};

@@ -27,12 +27,22 @@ pub(crate) struct Transfer<'a> {
     node: usize,
     /// Number of attempts that have failed since the last progress.
     pub failed_count: usize,
+    /// The last response to one of them, which says more than another node being down.
+    problem: Option<Error>,
 }
 
 impl<'a> Transfer<'a> {
     pub fn new(client: &'a Client, path: &'a str, timeout: Duration, retry_for: Duration) -> Transfer<'a> {
         let node = client.current.load(Ordering::Relaxed);
-        Transfer { client, path, timeout, retry_until: Instant::now() + retry_for, node, failed_count: 0 }
+        Transfer {
+            client,
+            path,
+            timeout,
+            retry_until: Instant::now() + retry_for,
+            node,
+            failed_count: 0,
+            problem: None,
+        }
     }
 
     pub fn request(&self, method: Method) -> RequestBuilder {
@@ -68,11 +78,14 @@ impl<'a> Transfer<'a> {
             other => matches!(other, Error::Unavailable(_) | Error::ConnectionLost(_)),
         };
         let (current, node_count) = (&self.client.current, self.client.config.nodes.len());
+        let earlier = self.problem.take().filter(|_| self.failed_count > 0 && matches!(error, Error::Unavailable(_)));
+        let error = earlier.unwrap_or(error);
         self.failed_count += 1;
         let is_time_up = Instant::now() >= self.retry_until && self.failed_count >= node_count;
         if !is_transient || self.failed_count >= ATTEMPTS_MAX || is_time_up {
             return Err(error);
         }
+        self.problem = Some(error).filter(|error| matches!(error, Error::Problem(_)));
         // Concurrent transfers that fail on one node all move to the next, instead of skipping one each.
         let _ = current.compare_exchange(self.node, (self.node + 1) % node_count, Ordering::Relaxed, Ordering::Relaxed);
         tokio::time::sleep(BACKOFF).await;

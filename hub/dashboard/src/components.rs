@@ -17,8 +17,10 @@ pub fn status(name: &str) -> Markup {
         "succeeded" | "verified" | "accepted" | "trusted" | "healthy" => "ok",
         "running" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
-        "quarantined" | "lagging" | "repairing" | "leaderless" => "warn",
-        "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" => "error",
+        "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" => "warn",
+        "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {
+            "error"
+        }
         "cancelled" | "closed" | "revoked" | "offline" => "inactive",
         _ => "",
     };

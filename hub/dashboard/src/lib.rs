@@ -130,6 +130,7 @@ pub fn routes(node: Node) -> Router {
         .route("/sweeps/{id}/cancel", post(pages::sweep::cancel))
         .route("/sweeps/{id}/retry", post(pages::sweep::retry))
         .route("/sweeps/{id}/jobs.csv", get(pages::sweep::csv))
+        .route("/jobs/{id}/input", get(pages::files::input))
         .route("/files", post(pages::files::upload))
         .route("/files/{digest}", get(pages::files::blob))
         .route("/agents", get(pages::agents::show))

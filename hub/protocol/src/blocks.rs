@@ -5,10 +5,11 @@
 
 use alloc::vec::Vec;
 use blake3::hazmat::{HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
+use core::ops::Range;
 use forge_event::Digest;
 
 /// The size of every block of a blob but the last.
-pub const BLOCK_BYTES: u64 = 4 << 20;
+pub const BLOCK_BYTES: u64 = 256 << 10;
 
 pub type BlockHash = [u8; 32];
 
@@ -83,6 +84,18 @@ impl BlockHasher {
 pub fn digest_of(hashes: &[BlockHash]) -> Option<Digest> {
     let (left, right) = children(hashes)?;
     Some(Digest(merge_subtrees_root(&left, &right, Mode::Hash).into()))
+}
+
+/// Returns whether `bytes` are whole blocks of the blob with these `hashes`, starting at the block boundary `offset`.
+pub fn are_blocks_of(hashes: &[BlockHash], offset: u64, bytes: &[u8]) -> bool {
+    let mut hasher = BlockHasher::starting_at(offset);
+    hasher.update(bytes);
+    hashes.get((offset / BLOCK_BYTES) as usize..).is_some_and(|rest| rest.starts_with(&hasher.finish()))
+}
+
+/// Widens a range of a blob of size `bytes` to whole blocks.
+pub fn aligned(range: &Range<u64>, bytes: u64) -> Range<u64> {
+    (range.start - range.start % BLOCK_BYTES).min(bytes)..range.end.min(bytes).next_multiple_of(BLOCK_BYTES).min(bytes)
 }
 
 /// Returns the chaining values of both subtrees. The left one is the largest power of two that leaves a right one.

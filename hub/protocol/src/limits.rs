@@ -52,3 +52,8 @@ pub const KEEP_ALIVE_MS: u64 = 2_500;
 /// Invariant: when a node fails, its agents must reach another node before their leases are revoked. They have 3 s
 /// until the node is declared lost, plus a 10 s grace period.
 pub const IDLE_TIMEOUT_MS: u64 = 6_000;
+
+/// Maximum number of blobs in one [`CachedBlobs`](crate::CachedBlobs).
+pub const CACHED_BLOBS_MAX: usize = 1024;
+/// A hub ignores such a message if it comes sooner than this after the last one.
+pub const CACHED_INTERVAL_MS_MIN: u64 = 1000;

@@ -6,6 +6,7 @@ use crate::log::{LogPart, LogRequest};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
+use forge_event::JobId;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,8 @@ pub enum AgentToHub {
     },
     /// Log stream: the response to [`HubToAgent::ReadLog`].
     Log(LogPart),
+    /// Control stream: asks which of these blobs have been deleted.
+    Cached(CachedBlobs),
 }
 
 /// A message from the hub to the agent.
@@ -76,6 +79,8 @@ pub enum HubToAgent {
     Cancel { reason: CancelReason },
     /// Log stream, only message: asks what a running task has printed.
     ReadLog(LogRequest),
+    /// Control stream: those of the blobs in [`AgentToHub::Cached`] that the agent must delete. Not sent if there are none.
+    Evict(Vec<Digest>),
 }
 
 /// A secret that is redacted in debug output.
@@ -201,6 +206,15 @@ pub struct BlobAccess {
     /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
     /// number and total size.
     pub write_query: String,
+}
+
+/// Some of the blobs that an agent has cached for one project.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct CachedBlobs {
+    /// A [`BlobAccess::write_query`] of that project, however old. An agent learns nothing about projects that it never served.
+    pub write_query: String,
+    /// At most [`crate::limits::CACHED_BLOBS_MAX`], each with the last job that used it.
+    pub blobs: Vec<(JobId, Digest)>,
 }
 
 /// Permission to read one blob.

@@ -1,4 +1,7 @@
-"""Uploads and downloads that resume after an interruption and are verified against their BLAKE3 digest."""
+"""Uploads and downloads that resume after an interruption and are verified against their BLAKE3 digest.
+
+Every upload belongs to the jobs that use it, and is deleted with the last of them.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def _put(
             probe = transport.send(node, "HEAD", path, accept=(404,))
             # For a blob that the hub has, the empty request restarts its retention period.
             stored = int(probe.headers.get("Upload-Offset", 0)) if probe.status == 404 else size
-        headers |= {"Upload-Offset": str(stored), "Content-Length": str(size - stored)}
+        headers |= {"Upload-Offset": str(stored), "Content-Length": str(size - stored), "Forge-Implicit": "1"}
         transport.send(node, "PUT", path, body=body(stored), headers=headers)
 
     with Bar(f"Uploading {name or 'data'}", unit="B") as bar:
@@ -93,7 +96,7 @@ def _put(
     return digest
 
 
-def read(transport: Transport, path: str, digest: str | None = None) -> io.BytesIO:
+def read(transport: Transport, path: str, digest: str) -> io.BytesIO:
     """Download the file at a REST path into memory."""
     file = io.BytesIO()
     _get(transport, path, digest, file)
@@ -117,7 +120,7 @@ def save_blob(transport: Transport, digest: str, target: Path) -> None:
         partial.unlink(missing_ok=True)
 
 
-def _get(transport: Transport, path: str, digest: str | None, file: BinaryIO) -> None:
+def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
     hasher = blake3()
 
     def attempt(node: str) -> None:
@@ -138,5 +141,5 @@ def _get(transport: Transport, path: str, digest: str | None, file: BinaryIO) ->
 
     with Bar("Downloading", unit="B") as bar:
         transport.retrying(attempt, progress=file.tell)
-    if digest not in (None, f"blake3:{hasher.hexdigest()}"):
+    if digest != f"blake3:{hasher.hexdigest()}":
         raise ForgeError(f"checksum mismatch in the download of {digest}", "digest-mismatch")

@@ -16,7 +16,7 @@ from . import _blobs, _environment, _options, _pickling
 from ._options import TaskOptions
 from ._transport import Transport
 from ._values import SINGLE_CALL_LABEL, Layout, PythonJob
-from .errors import InvalidRequestError
+from .errors import ForgeError, InvalidRequestError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -101,6 +101,18 @@ class Caller:
     def _start(
         self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool = False
     ) -> PythonJob[Any]:
+        try:
+            return self._submit(name, packer, function, items, is_single)
+        except ForgeError as error:
+            if error.code != "blob-missing":
+                raise
+        # A file has just been deleted with the last job that used it.
+        _uploaded.pop(self._transport, None)
+        return self._submit(name, packer, function, items, is_single)
+
+    def _submit(
+        self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool
+    ) -> PythonJob[Any]:
         environment = _environment.capture(packer.imported, pin=self._pin)
         batch_size = self._batch_size
         if batch_size is None:
@@ -184,7 +196,8 @@ def _upload_modules(transport: Transport, files: Mapping[str, bytes]) -> str:
         pack = _blobs.upload(transport, [b"".join(files.values())], "modules")
         manifest, offset = [], 0
         for path, contents in files.items():
-            manifest.append({"path": path, "digest": pack, "offset": offset, "bytes": len(contents)})
+            place = {"blob": pack, "offset": offset}
+            manifest.append({"path": path, "digest": _blobs.digest_of(contents), "bytes": len(contents), **place})
             offset += len(contents)
         digest = _blobs.upload(transport, [json.dumps(manifest).encode()], "modules.json")
         if len(known) >= MODULE_SETS_MAX:

@@ -209,7 +209,10 @@ class Client:
         *,
         each: Any = None,
         inputs: _run.PathLike | Iterable[_run.PathLike] = (),
+        writable_inputs: _run.PathLike | Iterable[_run.PathLike] = (),
         outputs: _run.PathLike | Iterable[_run.PathLike] = (),
+        optional_outputs: _run.PathLike | Iterable[_run.PathLike] = (),
+        stdout: _run.PathLike | None = None,
         deterministic: bool = False,
         **options: Unpack[TaskOptions],
     ) -> TaskJob[TaskTable]:
@@ -227,9 +230,15 @@ class Client:
             fastest. Its values are iterables, or strings in the CLI's syntax, such as ``"@scans/*.tif"``. If a
             parameter's values are `Path` objects within the current folder, each task gets its own file.
         inputs : path or iterable of paths
-            Files, folders or globs that every task gets.
+            Files, folders or globs that every task gets, read-only.
+        writable_inputs : path or iterable of paths
+            Like `inputs`, but each task gets a private copy that it can change.
         outputs : path or iterable of paths
             Files, folders or globs that the program writes and you want to keep.
+        optional_outputs : path or iterable of paths
+            Like `outputs`, but a task need not produce them.
+        stdout : path, optional
+            An output file that receives all of stdout, in place of the log.
         deterministic : bool
             The program has no side effects, so a slow task may also be started on a second agent.
         **options
@@ -240,7 +249,9 @@ class Client:
         >>> job = hub.run("python sim.py {rate} {run}", each={"rate": [0.1, 0.2], "run": range(50)}, inputs="sim.py")
         >>> job.result().to_pandas()
         """
-        return _run.submit(self._transport, command, each, inputs, outputs, deterministic, self._task_options(options))
+        files = {"input": inputs, "writable-input": writable_inputs, "output": outputs}
+        files |= {"optional-output": optional_outputs, "stdout": stdout or ()}
+        return _run.submit(self._transport, command, each, files, deterministic, self._task_options(options))
 
     # Built-in kinds
 

@@ -33,16 +33,15 @@ def submit(
     transport: Transport,
     command: str | Sequence[PathLike],
     each: Any,
-    inputs: PathLike | Iterable[PathLike],
-    outputs: PathLike | Iterable[PathLike],
+    files: Mapping[str, PathLike | Iterable[PathLike]],
     deterministic: bool,
     options: Mapping[str, Any],
 ) -> CommandJob:
-    """Upload the inputs and submit the job. See `Client.run`."""
+    """Upload the inputs and submit the job. `files` has the paths of each flag. See `Client.run`."""
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
     flags = [*_flags(options), *["--deterministic"] * deterministic]
-    flags += [f"--input={os.path.expanduser(path)}" for path in _paths(inputs)]
-    flags += [f"--output={path}" for path in _paths(outputs)]
+    for flag, paths in files.items():
+        flags += [f"--{flag}={os.path.expanduser(path) if 'input' in flag else path}" for path in _paths(paths)]
     with tempfile.TemporaryDirectory(prefix="forge-") as folder:
         for number, axis in enumerate(_axes(each)):
             flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from urllib.parse import quote
 
@@ -12,7 +13,7 @@ from . import _blobs, _display
 from ._job import Job
 from ._output import log_chunks
 from ._transport import Transport
-from .errors import JobError, JobFailedError, hints
+from .errors import JobError, JobFailedError, NotFoundError, hints
 
 if TYPE_CHECKING:
     import pandas
@@ -44,8 +45,6 @@ class Task:
         The JSON object in the last line of its stdout, if there is one.
     cause, detail : str or None
         Why it failed, as a code such as ``timeout`` and as a sentence.
-    outputs : list of str
-        The paths of its output files, for `read`.
     """
 
     task: int
@@ -60,17 +59,32 @@ class Task:
     cpu_ms: int | None = field(repr=False)
     peak_memory_bytes: int | None = field(repr=False)
     agent: str | None = field(repr=False)
-    outputs: list[str] = field(repr=False)
+    _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
     _job: TaskJob[Any] = field(repr=False, compare=False)
+
+    @cached_property
+    def digests(self) -> dict[str, str]:
+        """The BLAKE3 digest of each of its output files, by path."""
+        outputs = self._listed
+        if outputs is None:
+            outputs = self._job._transport.json("GET", f"{self._job._path}/tasks/{self.task}")["outputs"]
+        return {output["path"]: output["digest"] for output in outputs if output["type"] == "file"}
+
+    @property
+    def outputs(self) -> list[str]:
+        """The paths of its output files, for `read`."""
+        return list(self.digests)
 
     def log(self, stream: Literal["stdout", "stderr"] = "stdout") -> str:
         """Return what the task has printed so far."""
         return self._job.log(self.task, stream)
 
     def read(self, path: str) -> bytes:
-        """Return the contents of one of its output files."""
+        """Return the contents of one of its output files, verified against its digest."""
+        if path not in self.digests:
+            raise NotFoundError(f"task {self.task} has no output file `{path}`", "not-found")
         url = f"{self._job._path}/tasks/{self.task}/files/{quote(path)}"
-        return _blobs.read(self._job._transport, url).getvalue()
+        return _blobs.read(self._job._transport, url, self.digests[path]).getvalue()
 
 
 _COLUMNS = ("state", "cause", "detail", "exit_code", "signal", "duration_ms", "cpu_ms", "peak_memory_bytes", "agent")
@@ -125,7 +139,9 @@ class TaskJob(Job[T]):
 
     def _task(self, row: Mapping[str, Any]) -> Task:
         plain = {name: row.get(name) for name in ("task", "params", "fields", *_COLUMNS)}
-        values: dict[str, Any] = plain | {"outputs": [output["path"] for output in row["outputs"]]}
+        values: dict[str, Any] = plain | {
+            "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
+        }
         return Task(**values, _job=self)
 
     def _retry_request(self) -> dict[str, Any]:

@@ -243,3 +243,15 @@ def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(JobFailedError, match=r"(?s)makes 2 calls.*retry\(time_limit=") as poor:
         hub.map(abs, [-1, -2, -3], batch_size=2, max_credits=5)
     assert hub.job(poor.value.job_id).retry(time_limit="1m").result() == [1, 2, 3]
+
+
+def test_arguments_are_deleted_with_their_job(hub: Client) -> None:
+    def blobs() -> set[str]:
+        return {blob["digest"] for blob in hub._transport.items("/v1/blobs")}
+
+    before = blobs()
+    job = hub.submit(len, os.urandom(2 << 20))
+    assert job.result() == 2 << 20
+    assert blobs() - before
+    job.delete()
+    assert not blobs() - before

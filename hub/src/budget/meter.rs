@@ -71,11 +71,6 @@ impl Blobs for Metered<'_> {
         self.blobs.bytes(digest)
     }
 
-    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
-        self.ensure_wanted()?;
-        self.blobs.stat(digest)
-    }
-
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         self.ensure_wanted()?;
         self.blobs.read(digest, first, buffer)

@@ -28,8 +28,8 @@ impl SeedNode {
 
 /// Keys and addresses of the cluster's nodes.
 ///
-/// Invariant: a removed node still resolves while Raft counts it as a member, because the membership change may need
-/// its vote.
+/// Invariant: a removed node still resolves while Raft counts it as a member, because the cluster may need its vote
+/// or its files.
 pub struct NodeDirectory {
     pub committed: Arc<CommittedWorld>,
     pub seeds: Vec<SeedNode>,

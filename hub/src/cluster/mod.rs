@@ -2,6 +2,7 @@
 
 pub(crate) mod directory;
 pub mod genesis;
+pub mod health;
 pub mod join;
 pub mod peers;
 pub(crate) mod removal;

@@ -17,7 +17,7 @@ const NOT_REMOVED: &[u8] = &[0];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Resolves once this node has been removed and Raft no longer needs its vote.
+/// Resolves once this node has been removed and the cluster needs neither its vote nor its files.
 ///
 /// Removal is permanent, so confirmation from a single node is enough. This matters most after `forge hub recover`:
 /// restarted nodes of the old cluster could otherwise form a quorum among themselves.
@@ -26,12 +26,12 @@ pub async fn wait(peers: &Peers) {
     loop {
         let node = hub.node();
         let removed = hub.read(|w| w.cluster.node(node).is_some_and(|n| n.removed));
-        let votes = hub.log().status().members.iter().any(|m| m.node == node && m.voter);
-        if removed && !votes {
+        let is_needed = hub.log().status().members.iter().any(|m| m.node == node);
+        if removed && !is_needed {
             return;
         }
         let others: Vec<NodeId> = hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
-        let silent = others.into_iter().filter(|id| *id != node && peers.statuses().of(*id).is_none());
+        let silent = others.into_iter().filter(|id| *id != node && (removed || peers.statuses().of(*id).is_none()));
         let responses = silent
             .map(async |other| matches!(timeout(RESPONSE_TIMEOUT, ask_if_removed(peers, other)).await, Ok(Ok(true))));
         if join_all(responses).await.contains(&true) {
@@ -54,7 +54,7 @@ pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
         || hub.read(|w| w.cluster.incarnation().0 > 0 && w.cluster.nodes().all(|(_, n)| n.public_key != key));
     let is_forgotten = is_unknown() && hub.barrier_for_unknown_key().await.is_ok() && is_unknown();
     let removed = hub.read(|w| w.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
-    // Raft may still need the node's vote to complete the removal.
+    // The cluster may still need the node's vote or its files.
     let gone = removed.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));
     let response = Bytes::from_static(if gone || is_forgotten { REMOVED } else { NOT_REMOVED });
     // The frame is still delivered after the link is dropped.

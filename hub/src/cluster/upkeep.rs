@@ -20,6 +20,8 @@ use tracing::{debug, info, warn};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this long is considered lost, which starts the grace period of its agent sessions.
 const NODE_LOST_MS: u64 = 3_000;
+/// The files of a removed node are given up once it has been silent for this long.
+const LEAVER_LOST_MS: u64 = 30_000;
 /// Number of applied entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Free disk space required of the next leader. Well above the threshold at which writes are rejected.
@@ -28,7 +30,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(peers: Peers, metrics: Arc<Metrics>) {
-    tokio::join!(maintain(&peers, &metrics), step_down_when_disk_full(&peers));
+    tokio::join!(maintain(&peers, &metrics), step_down_when_disk_full(&peers), peers.poll_nodes());
 }
 
 /// Transfers leadership to a voter with free disk space, so that the cluster keeps accepting writes.
@@ -81,7 +83,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics) {
             log_silent_nodes(peers, &status, &mut silent);
             log_stalled_nodes(&status, &mut stalled);
             report_lost_nodes(hub, &status).await;
-            update_members(hub, &status).await;
+            update_members(peers, &status).await;
         } else {
             silent.clear();
         }
@@ -102,7 +104,8 @@ fn events_between(counted: u64, last: u64, incarnation: EventIndex) -> u64 {
 }
 
 /// Reconciles Raft membership with the state, one change per call. [`voters`] decides which nodes vote.
-async fn update_members(hub: &Hub, status: &Status) {
+async fn update_members(peers: &Peers, status: &Status) {
+    let hub = &peers.hub;
     let log: &Arc<dyn Log> = hub.log();
     let wanted: BTreeMap<NodeId, String> =
         hub.read(|w| w.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
@@ -126,7 +129,7 @@ async fn update_members(hub: &Hub, status: &Status) {
         }
     }
     let now = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-    let next = voters::choose(status, &members);
+    let next = voters::choose(status, &peers.eligible(status));
     if !next.is_empty() && (status.changing || next != now) {
         match log.set_voters(next.clone()).await {
             Ok(()) => info!(before = %names(&now), now = %names(&next), "voters changed"),
@@ -134,13 +137,25 @@ async fn update_members(hub: &Hub, status: &Status) {
         }
         return;
     }
-    let gone = status.members.iter().find(|m| !m.voter && !members.contains(&m.node));
+    let gone = status.members.iter().find(|m| !m.voter && !members.contains(&m.node) && may_leave(peers, status, m));
     if let Some(gone) = gone {
         match log.remove(gone.node).await {
             Ok(()) => info!(node = %gone.node, "removed node left the Raft group"),
             Err(error) => debug!(node = %gone.node, %error, "failed to remove node from the Raft group; will retry"),
         }
     }
+}
+
+/// Returns whether a removed node has no file left to hand over, or no longer can.
+fn may_leave(peers: &Peers, status: &Status, leaver: &PeerStatus) -> bool {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let complete =
+        voters().filter(|voter| peers.blob_health(voter.node).is_some_and(|health| health.is_complete(status)));
+    // A node's first check moves its files to the object store, if there is one.
+    let is_starting = status.health(leaver) == Health::Healthy
+        && peers.blob_health(leaver.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
+    (complete.count() > voters().count() / 2 && !is_starting)
+        || leaver.silent_ms(&status.role).is_some_and(|ms| ms > LEAVER_LOST_MS)
 }
 
 fn names(nodes: &BTreeSet<NodeId>) -> String {

@@ -4,6 +4,7 @@
 
 use super::Dispatcher;
 use crate::handle::Hub;
+use crate::storage::blobs::Owner;
 use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
 use forge_event::*;
 use forge_projections::World;
@@ -80,7 +81,7 @@ impl JobCache {
     pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) =
             self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
-        let sizes = job.holds_blobs_of(hub, lease.job, &plan, result).then_some(Sizes(hub, job.submitted.project))?;
+        let sizes = Sizes(hub, Owner::Job(job.submitted.project, lease.job));
         let bits = job.adapter.check_blobs(&job.submitted.spec, &plan, shard, result, &sizes).ok()?;
         Some(Checks { bits })
     }
@@ -115,12 +116,12 @@ impl JobCache {
     }
 }
 
-/// A project's blobs as the state knows them: they have sizes, but cannot be read.
-struct Sizes<'h>(&'h Hub, ProjectId);
+/// Blobs as their records describe them: they have sizes, but cannot be read.
+struct Sizes<'h>(&'h Hub, Owner);
 
 impl Blobs for Sizes<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self.0.read(|world| world.tenants.blobs().get(self.1, digest).map(|blob| blob.bytes));
+        let bytes = self.1.bytes_of(self.0, digest).unwrap_or_default();
         bytes.map_or_else(|| NoBlobs.bytes(digest), Ok)
     }
 
@@ -206,10 +207,10 @@ impl BlobChecks {
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
         let kept = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded them through another node, so catch up first.
-        if !kept() && hub.barrier().await.is_err() {
+        if !kept()? && hub.barrier().await.is_err() {
             return Err(Fault::new(UNREADABLE, "this node could not catch up with the log"));
         }
-        if !kept() {
+        if !kept()? {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
         let (adapter, bytes) = (job.adapter, result.clone());
@@ -239,9 +240,12 @@ impl Job {
     }
 
     /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.
-    fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> bool {
-        let (project, named) = (self.submitted.project, self.adapter.result_blobs(&self.submitted.spec, plan, result));
-        named.is_empty() || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_held_by(project, digest, id)))
+    fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> Result<bool, Fault> {
+        let (owner, named) =
+            (Owner::Job(self.submitted.project, id), self.adapter.result_blobs(&self.submitted.spec, plan, result));
+        let held =
+            named.iter().try_fold(true, |all, digest| owner.bytes_of(hub, digest).map(|bytes| all && bytes.is_some()));
+        held.map_err(|error| Fault::new(UNREADABLE, error.to_string()))
     }
 
     fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {

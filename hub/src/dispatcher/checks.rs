@@ -3,6 +3,7 @@
 use super::Dispatcher;
 use crate::budget::{Class, Lane, Meter, WorkError};
 use crate::handle::Hub;
+use crate::storage::blobs::Owner;
 use crate::storage::blobs::View;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
@@ -35,7 +36,7 @@ pub async fn run(
     let work = move |meter: &Meter| {
         let _running = shared.crashes.mark(id);
         let mut view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
-        view.retry_for = STORAGE_TIMEOUT;
+        (view.retry_for, view.owner) = (STORAGE_TIMEOUT, Owner::Job(project, job));
         check(&meter.watch(&view))
     };
     let checked = async {

@@ -1,6 +1,7 @@
 //! The task that runs one agent session, connecting `HubSession` to QUIC streams, the leader and the state.
 
 mod attempts;
+mod cached;
 mod reports;
 
 use super::assignments::JobCache;
@@ -81,6 +82,8 @@ struct Session<'a, C: Connection> {
     tasks_max: usize,
     /// Whether a checkpoint is being recorded.
     checkpoint_pending: bool,
+    /// When the agent may next ask about its cache.
+    cached_at: Instant,
     ended: bool,
 }
 
@@ -126,6 +129,7 @@ impl<'a, C: Connection> Session<'a, C> {
             last_report: None,
             tasks_max: 2 * forge_protocol::limits::attempt_streams_max(slots) as usize,
             checkpoint_pending: false,
+            cached_at: Instant::now(),
             ended: false,
         }
     }
@@ -156,6 +160,7 @@ impl<'a, C: Connection> Session<'a, C> {
                     close(&self.connection, CloseCode::GoingAway);
                     return;
                 }
+                Input::Control(Ok(AgentToHub::Cached(cached))) => Box::pin(self.handle_cached(cached)).await,
                 Input::Control(message) => self.handle_control(message),
                 Input::Session(event) => self.handle_session_event(event),
                 Input::Stream(done) => {

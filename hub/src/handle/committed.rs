@@ -104,12 +104,17 @@ impl CommittedWorld {
     /// # Errors
     /// If the log is incomplete, or the projection cannot be written.
     pub async fn rebuild_retired(&self, log: &dyn Log) -> io::Result<()> {
-        let is_behind = || self.read(|world| self.retired.event_count() < world.head.events);
+        self.rebuild(&self.retired, log).await
+    }
+
+    /// Replays `log` into `retired` until that has caught up with the state.
+    pub(crate) async fn rebuild(&self, retired: &RetiredJobs, log: &dyn Log) -> io::Result<()> {
+        let is_behind = || self.read(|world| retired.event_count() < world.head.events);
         if !is_behind() {
             return Ok(());
         }
-        tracing::warn!(file = retired::FILE, "retired jobs are missing; rebuilding them from the log");
-        let mut world = self.rebuild_start(log)?;
+        tracing::warn!(file = retired::FILE, "rebuilding retired jobs from the log");
+        let mut world = Self::rebuild_start(retired, log)?;
         while is_behind() {
             let mut batches = log.read(EventIndex(world.head.events + 1));
             while let Some(read) = batches.next().await {
@@ -125,23 +130,23 @@ impl CommittedWorld {
                 let recorded =
                     RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans) };
                 world.fold(recorded, &Registry).map_err(|error| io::Error::other(error.to_string()))?;
-                self.retired.record(read.batch.expected, &world)?;
-                self.retired.relieve()?;
+                retired.record(read.batch.expected, &world)?;
+                retired.relieve()?;
                 tokio::task::yield_now().await;
             }
         }
         tracing::info!(events = world.head.events, "rebuilt retired jobs");
-        self.retired.sync(world.head)
+        retired.sync(world.head)
     }
 
     /// Returns the state at the start of a pruned log if the projection reaches that far, or else the empty state.
-    fn rebuild_start(&self, log: &dyn Log) -> io::Result<World> {
+    fn rebuild_start(retired: &RetiredJobs, log: &dyn Log) -> io::Result<World> {
         let Some(mut snapshot) = log.snapshot_between(EventIndex(0), log.pruned())? else {
             return Ok(World::default());
         };
         let world = load(&mut snapshot)?;
-        self.retired.adopt(&world)?;
-        Ok(if self.retired.event_count() >= world.head.events { world } else { World::default() })
+        retired.adopt(&world)?;
+        Ok(if retired.event_count() >= world.head.events { world } else { World::default() })
     }
 
     /// Starts the projection at `snapshot`, without the jobs that retired earlier. Only for serving an export.

@@ -1,11 +1,13 @@
 //! [`Hub`], the handle through which subsystems submit commands, read the committed state and subscribe to events.
 
+mod blob_health;
 pub mod committed;
 mod leader_health;
 mod progress;
 mod queues;
 pub mod retired;
 
+pub use blob_health::{BlobHealth, settled_voters};
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
 
@@ -56,6 +58,7 @@ struct Inner {
     forwarder: Forwarder,
     leader_health: LeaderHealth,
     progress: ProgressTable,
+    blob_health: watch::Sender<BlobHealth>,
     unknown_keys: DefaultDirectRateLimiter,
 }
 
@@ -87,6 +90,7 @@ impl Hub {
             forwarder,
             leader_health,
             progress,
+            blob_health: watch::Sender::default(),
             unknown_keys,
         }))
     }
@@ -160,6 +164,10 @@ impl Hub {
 
     pub fn retired(&self) -> &RetiredJobs {
         self.0.committed.retired()
+    }
+
+    pub(crate) fn committed(&self) -> &CommittedWorld {
+        &self.0.committed
     }
 
     pub(crate) fn take_voided(&self) -> Voided {
@@ -250,6 +258,14 @@ impl Hub {
     /// Returns the progress of running shards, which is the one part of a job's status that is not in the log.
     pub(crate) fn progress(&self) -> &ProgressTable {
         &self.0.progress
+    }
+
+    pub fn blob_health(&self) -> BlobHealth {
+        self.0.blob_health.borrow().clone()
+    }
+
+    pub(crate) fn update_blob_health(&self, change: impl FnOnce(&mut BlobHealth)) {
+        self.0.blob_health.send_modify(change);
     }
 
     pub fn term(&self) -> Term {

@@ -26,10 +26,6 @@ impl Blobs for DryRun<'_> {
         written.map_or_else(|| self.blobs.bytes(digest), Ok)
     }
 
-    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
-        if self.written.borrow().contains_key(digest) { self.bytes(digest) } else { self.blobs.stat(digest) }
-    }
-
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let written = self.written.borrow();
         match written.get(digest).and_then(|(_, head)| head.get(first as usize..)?.get(..buffer.len())) {

@@ -49,7 +49,8 @@ impl RequestKind {
         let mut parameters = uri.query().unwrap_or_default().split('&');
         // The dashboard uploads to `/files`.
         let is_backup = uri.path().starts_with("/v1/backup");
-        let is_task_file = uri.path().starts_with("/v1/jobs/") && uri.path().split('/').nth(6) == Some("files");
+        let is_task_file = uri.path().starts_with("/v1/jobs/")
+            && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));
         if is_backup
             || is_task_file
             || matches!(uri.path(), "/v1/blobs" | "/files")

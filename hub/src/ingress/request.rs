@@ -105,6 +105,10 @@ impl FromRequestParts<RestState> for ApiRequest {
             Some(operation) if !operation.scopes.is_empty() => request.require_scope(&operation.scopes)?,
             _ => {}
         }
+        // A request that changes nothing commits nothing, and must not get away with a malformed key.
+        if !request.method.is_safe() {
+            request.idempotency()?;
+        }
         // Handlers see only IDs, so a name means the same project in past states, page tokens and retries.
         if let Some((_, project)) = request.parameters.iter_mut().find(|(name, _)| name == "project")
             && !project.is_empty()
@@ -397,11 +401,14 @@ impl ApiRequest {
     /// 400 for a malformed Idempotency-Key.
     fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
-        let given = self.headers.get("idempotency-key");
-        let digest = given.map(|key| fingerprint::idempotency(key.as_bytes())).transpose();
-        let idempotency = digest.map_err(|e| Problem::bad_parameter("Idempotency-Key", e))?;
+        let idempotency = self.idempotency()?;
         let request = fingerprint::request(self.method.as_str(), &self.path, &project, body);
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
+    }
+
+    fn idempotency(&self) -> Result<Option<Digest>, Problem> {
+        let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
+        digest.transpose().map_err(|e| Problem::bad_parameter("Idempotency-Key", e))
     }
 
     /// Commits an event on behalf of this request and waits for this node to apply it.

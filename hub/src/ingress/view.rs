@@ -217,7 +217,7 @@ pub fn moment(text: &str) -> Result<Moment, &'static str> {
 /// Logs a failure to read retired jobs, and returns the problem that the client sees.
 pub fn retired_problem(error: std::io::Error) -> Problem {
     tracing::error!(%error, "failed to read retired jobs");
-    Problem::new(Code::Internal, Code::Internal.example())
+    Problem::new(Code::StorageDegraded, "this node cannot read its records of finished jobs and tasks; see its log")
 }
 
 fn past_problem(error: PastError) -> Problem {

@@ -34,6 +34,7 @@ use crate::ingress::{self, RestLimits, RestTls, Services};
 use crate::storage::backup::BackupSource;
 use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
+use crate::storage::job_records;
 use crate::storage::kv::{self, Kv};
 use crate::storage::past::{self, PastStates};
 use crate::storage::prune;
@@ -60,7 +61,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent links from joining or removed nodes.
 const JOINERS_MAX: usize = 16;
 /// Maximum number of concurrent inbound blob transfers.
-const BLOB_LINKS_MAX: usize = 32;
+const BLOB_LINKS_MAX: usize = 128;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
@@ -201,6 +202,7 @@ impl Node {
         tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
         tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
         tasks.spawn(run_until(stop.clone(), peers.poll()));
+        tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
         tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
         tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
         tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
@@ -376,9 +378,17 @@ async fn open(
     let (log, inbox) = opened.map_err(|source| NodeError::Log { dir: dir.clone(), source })?;
     let log: Arc<dyn Log> = log;
     directory.set_log(&log);
+    let rebuild = async {
+        match committed.rebuild_retired(&*log).await {
+            Err(_) if job_records::copy_from_peer(committed.retired(), &*log, &*transport).await => {
+                committed.rebuild_retired(&*log).await
+            }
+            rebuilt => rebuilt,
+        }
+    };
     // Raft is already running, and a leader without a sequencer would stall every write.
     let rebuilt = tokio::select! { biased;
-        rebuilt = committed.rebuild_retired(&*log) => rebuilt,
+        rebuilt = rebuild => rebuilt,
         never = upkeep::decline_leadership(&*log) => match never {},
     };
     if let Err(error) = rebuilt {

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
 use crate::handle::committed::CommittedWorld;
 use crate::storage::blobs::{self, BlobDir};
-use forge_event::{ClusterRecovered, Digest, EventIndex, Fact, NodeId, Timestamp};
+use forge_event::{ClusterRecovered, EventIndex, Fact, NodeId, Timestamp};
 use forge_log::files::rewrite;
 use forge_log::{OpenError, Options, POISON_FILE, make_sole_voter};
 use forge_network::{Identity, IdentityError, QuicTransport};
@@ -211,11 +211,8 @@ fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverE
     let path = dir.join(blobs::DIR);
     let bad = |source| RecoverError::File { path: path.clone(), source };
     let kept = BlobDir::open(path.clone()).map_err(bad)?;
-    let named: Vec<_> =
-        committed.read(|w| w.tenants.blobs().from(Digest::default()).map(|(digest, _)| digest).collect());
     let mut missing = 0;
-    for digest in named {
-        missing += u64::from(kept.bytes(&digest).map_err(bad)?.is_none());
-    }
+    let count = |digest, _| kept.bytes(&digest).map(|bytes| missing += u64::from(bytes.is_none()));
+    blobs::visit_all(&committed.read(Clone::clone), committed.retired(), count).map_err(bad)?;
     Ok(missing)
 }

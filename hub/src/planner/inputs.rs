@@ -6,10 +6,10 @@ use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
 use crate::job_files::{self, SucceededJob};
 use crate::storage::blobs::View;
-use forge_adapters::command::INPUTS_MAX;
+use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
-use forge_projections::adapter::{Blobs, Fault, JobFile, MemoryCause};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, TreeEntry};
 use forge_projections::{Command, CommandError};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,8 +43,13 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(job));
         let blobs = meter.watch(&view);
         let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
-        let provided = provided_files(&reader, &after, &blobs)?.into_iter().filter(|file| file.bytes > 0);
-        Ok(provided.map(|file| file.digest).chain(listed.into_iter().flatten()).collect())
+        // The blobs of tasks need no hold. They stay with their job, which cannot be deleted before this one has ended.
+        let is_held = |digest: &Digest| {
+            reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
+        };
+        let provided =
+            provided_files(&reader, &after, &blobs)?.into_iter().filter_map(|file| Some(file.stored()?.digest));
+        Ok(provided.filter(is_held).chain(listed.into_iter().flatten()).collect())
     };
     let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await??;
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
@@ -70,18 +75,18 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
 ///
 /// # Errors
 /// A failure that becomes the dependent job's `error`.
-pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<JobFile>, EffectFailure> {
+pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, EffectFailure> {
     let (mut files, mut bytes) = (Vec::new(), 0);
     for (id, folder) in after.iter().filter_map(|dependency| Some((dependency.job, dependency.folder.as_ref()?))) {
         let dependency = SucceededJob::read(hub, id)?.ok_or(EffectFailure::DependencyDeleted(id))?;
-        let mut add = |mut file: JobFile| {
-            if files.len() == INPUTS_MAX {
-                return Err(EffectFailure::TooManyInputs { dependency: id, limit: INPUTS_MAX as u64 });
+        let mut add = |mut file: TreeEntry| {
+            if files.len() == TREE_ENTRIES_MAX {
+                return Err(EffectFailure::TooManyInputs { dependency: id, limit: TREE_ENTRIES_MAX as u64 });
             }
             if folder != "." {
                 file.path = format!("{folder}/{}", file.path);
             }
-            bytes += 2 * (size_of::<JobFile>() + file.path.len()) as u64;
+            bytes += 2 * (size_of::<TreeEntry>() + file.path.len()) as u64;
             files.push(file);
             // In large steps, because the work starts again whenever it needs more.
             Ok(blobs.reserve(bytes.next_power_of_two(), PROVIDED)?)
@@ -92,7 +97,7 @@ pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Res
                 Some(_) => blobs.put(&mut std::iter::once(job_files::document(result, blobs)))?,
                 None => (result.digest, result.bytes),
             };
-            add(JobFile { path: DOCUMENT_NAME.into(), digest, offset: 0, bytes, is_executable: false })?;
+            add(TreeEntry::of_blob(DOCUMENT_NAME.into(), digest, bytes))?;
         }
     }
     Ok(files)

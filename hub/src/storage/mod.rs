@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod blobs;
 pub mod history;
+pub mod job_records;
 pub mod kv;
 pub mod past;
 pub mod prune;

@@ -134,6 +134,8 @@ pub struct BlobRecorded {
     pub media_type: Option<String>,
     /// Whether the contents were not stored again, because the project had the blob. It must still have it.
     pub is_reused: bool,
+    /// Whether a client uploaded the blob only in order to submit a job. It then belongs to the jobs that use it.
+    pub is_implicit: bool,
 }
 
 /// Deletes an upload that no job holds. Without an API key, its retention period has passed.

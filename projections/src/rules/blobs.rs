@@ -3,7 +3,7 @@
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::scheduler::LeaseEnd;
-use crate::world::World;
+use crate::world::{RetiredChange, TaskBlob, World};
 use alloc::format;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
@@ -32,17 +32,34 @@ impl World {
         let stage = job.stage_of(lease.shard)?;
         let limit =
             job.adapter(adapters).shard_uploads(&job.submitted.spec, &stage.plan_body, stage.local(lease.shard));
-        let uploads = self.tenants.blobs().uploads(lease.job, (grant.assigned, lease.shard));
-        Some(uploads.filter(|(uploaded, _)| uploaded != digest).fold(limit, |left, (_, bytes)| UploadLimit {
-            bytes: left.bytes.saturating_sub(bytes),
-            blobs: left.blobs.saturating_sub(1),
-        }))
+        let (used, _) = self.tenants.blobs().other_uploads(lease.job, (grant.assigned, lease.shard), *digest);
+        Some(UploadLimit {
+            bytes: limit.bytes.saturating_sub(used.bytes),
+            blobs: limit.blobs.saturating_sub(used.count),
+        })
+    }
+}
+
+/// Returns whether a blob is new to its project or, if a task has uploaded it, to that attempt.
+fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
+    let blobs = world.tenants.blobs();
+    match e.uploader.filter(|(_, lease)| world.jobs.open(lease.job).is_some_and(|job| job.tasks.is_some())) {
+        None => blobs.get(e.project, &e.digest).is_none(),
+        Some((agent, lease)) => world
+            .scheduler
+            .leases()
+            .find(agent, lease)
+            .is_some_and(|grant| !blobs.other_uploads(lease.job, (grant.assigned, lease.shard), e.digest).1),
     }
 }
 
 pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitted {
     let reject = |reason| Rejection::invalid_transition("record the blob", reason);
+    if takes_quota(world, e) {
+        world.tenants.check_blob_quota(e)?;
+    }
     if let Some(id) = e.job {
+        ensure(!e.is_implicit, || Rejection::internal("only a client's upload can be implicit"))?;
         ensure(world.jobs.open(id).is_some_and(|job| job.project() == e.project), || {
             reject(format!("{id} is not an open job of this project"))
         })?;
@@ -93,10 +110,16 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
 }
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
-    let now = world.now();
-    let is_output = e.name.is_some() || e.job.is_some_and(|job| world.jobs[job].tasks.is_some());
-    world.tenants.blobs_mut().record(e, is_output, now);
-    let Some((agent, lease)) = e.uploader else { return };
+    let (now, has_tasks) = (world.now(), e.job.is_some_and(|job| world.jobs[job].tasks.is_some()));
+    let blobs = world.tenants.blobs_mut();
+    let Some((agent, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };
     let assigned = world.scheduler.leases().find(agent, lease).expect("admitted with this lease").assigned;
-    world.tenants.blobs_mut().count_upload(lease.job, (assigned, lease.shard), e);
+    let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e);
+    if !has_tasks {
+        blobs.record(e, false, now);
+    } else if is_new {
+        blobs.record_of_task(e.project, lease.job, e.bytes);
+        let blob = TaskBlob { digest: e.digest, bytes: e.bytes, job: lease.job, recorded: now.index };
+        world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
+    }
 }

@@ -5,6 +5,7 @@
 
 use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
+use crate::tenants::{Blob, UNCLAIMED_TIME_MAX};
 use crate::world::{RetiredChange, World};
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -35,6 +36,12 @@ impl World {
         self.retention_of(project).map(|period| start.after(period))
     }
 
+    /// Returns when an upload expires unless a job holds it, or `None` for never.
+    pub fn expiry_of_blob(&self, project: ProjectId, blob: &Blob) -> Option<Timestamp> {
+        let unclaimed = (!blob.is_uploaded).then(|| blob.used_at.after(UNCLAIMED_TIME_MAX));
+        self.expiry_of(project, blob.used_at).into_iter().chain(unclaimed).min()
+    }
+
     /// Returns whether the time that [`World::expiry_of`] gives has come by `at`.
     pub fn has_expired(&self, project: ProjectId, since: Timestamp, at: Timestamp) -> bool {
         self.expiry_of(project, since).is_some_and(|expiry| expiry <= at)
@@ -47,18 +54,18 @@ pub(super) fn check_period(period: Option<DurationMs>) -> Admitted {
     })
 }
 
-/// Checks that the key may act on the project or, without a key, that what was last used at `since` has expired.
+/// Checks that the key may act on the project or, without a key, that `expiry` has come.
 fn check_requested_or_expired(
     world: &World,
     by: Option<&RequestOrigin>,
     project: ProjectId,
-    since: Timestamp,
+    expiry: Option<Timestamp>,
     at: Timestamp,
 ) -> Admitted {
     if by.is_some_and(|by| by.key.is_some()) {
         return world.tenants.require_access(by, project).map(drop);
     }
-    ensure(world.has_expired(project, since, at), || {
+    ensure(expiry.is_some_and(|expiry| expiry <= at), || {
         Rejection::invalid_transition("delete it", "its retention period has not passed")
     })
 }
@@ -72,7 +79,7 @@ fn check_manifests_read(world: &World, project: ProjectId, action: &str) -> Admi
 pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
     let (blobs, action) = (world.tenants.blobs(), "delete the blob");
     let blob = blobs.visible(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
-    check_requested_or_expired(world, by, e.project, blob.used_at, at)?;
+    check_requested_or_expired(world, by, e.project, world.expiry_of_blob(e.project, blob), at)?;
     let reasons = describe_holders(world, blobs.holders(e.project, &e.digest));
     ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))?;
     check_manifests_read(world, e.project, action)
@@ -90,8 +97,8 @@ fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> 
     };
     let produced = match &finished[..] {
         [] => None,
-        [job] => Some(format!("it is an output of job {job}; delete that job first")),
-        jobs => Some(format!("it is an output of jobs {}; delete those jobs first", list(jobs))),
+        [job] => Some(format!("it belongs to job {job}; delete that job first")),
+        jobs => Some(format!("it belongs to jobs {}; delete those jobs first", list(jobs))),
     };
     let more = holders.next().map(|_| "more jobs hold it than are named here".into());
     [used, produced, more].into_iter().flatten().collect()
@@ -128,7 +135,7 @@ pub fn undeletable(id: JobId, job: &Job) -> Rejection {
 
 /// The project and end of a retired job cannot be checked here. The node that proposes the fact reads them from disk.
 pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDeleted, at: Timestamp) -> Admitted {
-    check_requested_or_expired(world, by, e.project, e.ended_at, at)?;
+    check_requested_or_expired(world, by, e.project, world.expiry_of(e.project, e.ended_at), at)?;
     let missing = || Rejection::not_found(format!("job {}", e.job));
     match world.jobs.get(e.job) {
         None => ensure(world.jobs.may_be_retired(e.job), missing)?,

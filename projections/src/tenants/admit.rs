@@ -110,19 +110,27 @@ impl Tenants {
                     Rejection::invalid_transition("revoke the key", reason)
                 })
             }
-            Event::BlobRecorded(e) => self.admit_blob(self.require_access(fact.origin.as_ref(), e.project)?, e),
+            Event::BlobRecorded(e) => {
+                self.require_access(fact.origin.as_ref(), e.project)?;
+                self.admit_blob(e)
+            }
             other => unreachable!("{} is not a fact about tenants", other.name()),
         }
     }
 
-    fn admit_blob(&self, project: &Project, e: &BlobRecorded) -> Admitted {
+    fn admit_blob(&self, e: &BlobRecorded) -> Admitted {
         e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
         e.media_type.as_deref().map_or(Ok(()), |media_type| check_name("/media_type", media_type))?;
         if let Some(known) = self.blobs.get(e.project, &e.digest) {
             return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }
         // The blob has been deleted since the request found it, and its contents may be gone.
-        ensure(!e.is_reused, || Rejection::not_found(alloc::format!("blob {}", e.digest)))?;
+        ensure(!e.is_reused, || Rejection::not_found(alloc::format!("blob {}", e.digest)))
+    }
+
+    /// Checks that a project has room for one more blob.
+    pub(crate) fn check_blob_quota(&self, e: &BlobRecorded) -> Admitted {
+        let project = self.require(e.project)?;
         let (bytes_max, count_max) = (project.blob_bytes_max(), project.blob_count_max());
         let used = self.blobs.usage(e.project);
         let fits = e.bytes <= bytes_max.saturating_sub(used.bytes) && used.count < count_max;

@@ -2,11 +2,15 @@
 //!
 //! A project has a blob for as long as something *holds* it:
 //!
-//! * An upload holds it until it is deleted.
+//! * An upload holds it until it is deleted. An *implicit* upload holds it only until a job uses it, and each job that
+//!   does holds it until the job is deleted.
 //! * An open job holds its inputs and everything that it writes.
 //! * A job that succeeded holds its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote, and those of the job that it reuses.
+//!
+//! What tasks upload is only counted here; see [`TaskBlobs`].
 
+use super::TaskBlobs;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -14,6 +18,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
+
+/// How long an implicit upload waits for a job to use it.
+pub const UNCLAIMED_TIME_MAX: DurationMs = DurationMs(86_400_000);
 
 /// One project's record of a blob.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -23,8 +30,11 @@ pub struct Blob {
     pub recorded: EventIndex,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
-    /// The number of finished jobs that hold the blob as an output.
-    pub output_count: u64,
+    /// Whether it has ever been uploaded implicitly, and whether the latest such upload still waits for a job.
+    pub is_implicit: bool,
+    pub is_unclaimed: bool,
+    /// The number of finished jobs that hold the blob.
+    pub finished_count: u64,
     /// When the blob was last stored, or a job that used it finished. An upload's retention period starts here.
     pub used_at: Timestamp,
     /// The file name from the latest upload that had one, or from the first job that produced the blob as an output.
@@ -33,9 +43,9 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// Returns whether clients can see the blob. They cannot if only open jobs hold it.
+    /// Returns whether clients can see the blob. They cannot see what a job writes until it has finished.
     pub fn is_visible(&self) -> bool {
-        self.is_uploaded || self.output_count > 0
+        self.is_uploaded || self.is_implicit || self.finished_count > 0
     }
 }
 
@@ -44,6 +54,12 @@ impl Blob {
 pub struct BlobUsage {
     pub bytes: u64,
     pub count: u64,
+}
+
+impl BlobUsage {
+    pub(super) fn add(&mut self, bytes: u64) {
+        (self.bytes, self.count) = (self.bytes + bytes, self.count + 1);
+    }
 }
 
 /// Identifies an attempt within its job: the `shard.assigned` event, and the shard.
@@ -63,14 +79,18 @@ pub struct Blobs {
     holders: CowMap<((ProjectId, Digest), JobId), ()>,
     /// The uploads that no job holds, by [`Blob::used_at`].
     unused: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
+    /// Those of them that are only implicit.
+    unclaimed: CowMap<(Timestamp, (ProjectId, Digest)), ()>,
+    of_tasks: TaskBlobs,
     /// Open jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
     /// The sizes of the blobs that each running attempt has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), u64>,
+    upload_totals: CowMap<(JobId, Attempt), BlobUsage>,
     removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unlisted, uploads; removed_count });
+impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, unlisted, uploads, upload_totals; removed_count });
 
 impl Blobs {
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
@@ -136,20 +156,52 @@ impl Blobs {
         self.unused.of(project).map(|(unused, ())| *unused)
     }
 
+    /// Returns the implicit uploads that no job has used with their [`Blob::used_at`], oldest first.
+    pub fn unclaimed(&self) -> impl Iterator<Item = (Timestamp, (ProjectId, Digest))> {
+        self.unclaimed.iter().map(|(unclaimed, ())| *unclaimed)
+    }
+
+    pub fn of_tasks(&self) -> &TaskBlobs {
+        &self.of_tasks
+    }
+
+    /// Returns the projects that have a blob.
+    pub fn owners(&self, digest: &Digest) -> impl Iterator<Item = (ProjectId, &Blob)> {
+        self.known.of(*digest).map(|(project, blob)| (*project, blob))
+    }
+
     /// Returns an open job that may need any blob of the project, because its manifest has not been read yet.
     pub fn job_with_unread_manifest(&self, project: ProjectId) -> Option<JobId> {
         self.unlisted.of(project).next().map(|(job, ())| *job)
     }
 
     /// Returns the digests and sizes of the blobs that an attempt has uploaded.
-    pub(crate) fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = (Digest, u64)> + '_ {
+    fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = (Digest, u64)> + '_ {
         let from = self.uploads.range_from(&(job, (attempt, Digest::default())));
         from.map_while(move |((of, (by, digest)), bytes)| ((*of, *by) == (job, attempt)).then_some((*digest, *bytes)))
     }
 
-    /// Counts a blob against the upload limit of the attempt that uploaded it.
-    pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) {
-        self.uploads.insert((job, (attempt, e.digest)), e.bytes);
+    /// Counts a blob against the upload limit of its attempt. Returns `false` if the attempt has uploaded it before.
+    pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) -> bool {
+        let is_new = self.uploads.insert((job, (attempt, e.digest)), e.bytes).is_none();
+        if is_new {
+            self.upload_totals.get_or_default((job, attempt)).add(e.bytes);
+        }
+        is_new
+    }
+
+    /// Returns what an attempt has uploaded besides `digest`, and whether it has uploaded that too.
+    pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, bool) {
+        let total = self.upload_totals.get(&(job, attempt)).copied().unwrap_or_default();
+        match self.uploads.get(&(job, (attempt, digest))) {
+            Some(bytes) => (BlobUsage { bytes: total.bytes.saturating_sub(*bytes), count: total.count - 1 }, true),
+            None => (total, false),
+        }
+    }
+
+    pub(crate) fn record_of_task(&mut self, project: ProjectId, job: JobId, bytes: u64) {
+        self.of_tasks.add(project, job, bytes);
+        self.usage.get_or_default(project).add(bytes);
     }
 
     /// Returns whether a running attempt of a job has uploaded anything.
@@ -160,6 +212,7 @@ impl Blobs {
     /// Drops the count of what an attempt has uploaded. Its job still holds the blobs.
     pub(crate) fn forget_uploads(&mut self, job: JobId, attempt: Attempt) {
         for (digest, _) in Vec::from_iter(self.uploads(job, attempt)) {
+            self.upload_totals.remove(&(job, attempt));
             self.uploads.remove(&(job, (attempt, digest)));
         }
     }
@@ -169,14 +222,15 @@ impl Blobs {
         if self.get(e.project, &e.digest).is_none() {
             self.known.insert((e.digest, e.project), Blob { bytes: e.bytes, recorded: now.index, ..Blob::default() });
             self.of_project.insert((e.project, now.index), e.digest);
-            let usage = self.usage.get_or_default(e.project);
-            (usage.bytes, usage.count) = (usage.bytes + e.bytes, usage.count + 1);
+            self.usage.get_or_default(e.project).add(e.bytes);
         }
         if let Some(job) = e.job {
             self.add_holder(e.project, e.digest, job, is_output);
         }
         self.update(e.project, e.digest, |blob| {
-            blob.is_uploaded |= e.job.is_none();
+            blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
+            blob.is_implicit |= e.is_implicit;
+            blob.is_unclaimed |= e.is_implicit;
             blob.used_at = now.at;
             // A job must not rename a client's file just because its output has the same contents.
             if e.job.is_none() || blob.name.is_none() {
@@ -190,13 +244,14 @@ impl Blobs {
     pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
             self.add_holder(project, *digest, job, false);
-            self.update(project, *digest, |_| ());
+            self.update(project, *digest, |blob| blob.is_unclaimed = false);
         }
     }
 
     /// Makes the outputs of the finished job `from` outputs of an open job as well.
     pub(crate) fn share_outputs(&mut self, project: ProjectId, from: JobId, job: JobId) {
-        for (digest, _) in self.held_by(project, from) {
+        self.of_tasks.share(from, job);
+        for (digest, _) in self.held_by(project, from).into_iter().filter(|(_, is_output)| *is_output) {
             self.add_holder(project, digest, job, true);
         }
     }
@@ -205,32 +260,37 @@ impl Blobs {
         self.unlisted.set_member((project, job), is_unread);
     }
 
-    /// Releases what a job holds when it finishes, except its outputs if it `keeps_outputs`.
+    /// Releases what a job holds when it finishes, except implicit uploads, and its outputs if it `keeps_outputs`.
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, keeps_outputs: bool, at: Timestamp) {
         self.uploads.take_of(job);
+        self.upload_totals.take_of(job);
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.held_by(project, job) {
-            let is_kept = is_output && keeps_outputs;
+            let is_kept =
+                (is_output && keeps_outputs) || self.get(project, &digest).is_some_and(|blob| blob.is_implicit);
             if !is_kept {
                 self.remove_holder(project, digest, job);
             }
             self.update(project, digest, |blob| {
-                blob.output_count += u64::from(is_kept);
+                blob.finished_count += u64::from(is_kept);
                 blob.used_at = at;
             });
         }
     }
 
-    /// Releases the outputs of a finished job.
+    /// Releases all that a finished job holds.
     pub(crate) fn delete_job(&mut self, project: ProjectId, job: JobId) {
+        for freed in self.of_tasks.release(job) {
+            self.free(project, freed);
+        }
         for (digest, _) in self.held_by(project, job) {
             self.remove_holder(project, digest, job);
-            self.update(project, digest, |blob| blob.output_count -= 1);
+            self.update(project, digest, |blob| blob.finished_count -= 1);
         }
     }
 
     pub(crate) fn delete_upload(&mut self, project: ProjectId, digest: Digest) {
-        self.update(project, digest, |blob| blob.is_uploaded = false);
+        self.update(project, digest, |blob| (blob.is_uploaded, blob.is_unclaimed) = (false, false));
     }
 
     fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
@@ -252,20 +312,26 @@ impl Blobs {
         let is_held = self.holders(project, &digest).next().is_some();
         let blob = self.known.get_mut(&(digest, project)).expect("a blob exists while it is held");
         self.unused.remove(&(project, (blob.used_at, digest)));
+        self.unclaimed.remove(&(blob.used_at, (project, digest)));
         change(blob);
-        let Blob { bytes, recorded, is_uploaded, used_at, .. } = *blob;
+        let Blob { bytes, recorded, is_uploaded, is_unclaimed, used_at, .. } = *blob;
         if is_held {
             return;
         }
-        if is_uploaded {
+        if is_uploaded || is_unclaimed {
+            self.unclaimed.set_member((used_at, (project, digest)), !is_uploaded);
             self.unused.insert((project, (used_at, digest)), ());
             return;
         }
         self.known.remove(&(digest, project));
         self.of_project.remove(&(project, recorded));
-        self.removed_count += 1;
+        self.free(project, BlobUsage { bytes, count: 1 });
+    }
+
+    fn free(&mut self, project: ProjectId, BlobUsage { bytes, count }: BlobUsage) {
+        self.removed_count += count;
         let usage = self.usage.get_or_default(project);
-        (usage.bytes, usage.count) = (usage.bytes - bytes, usage.count - 1);
+        (usage.bytes, usage.count) = (usage.bytes - bytes, usage.count - count);
         if usage.count == 0 {
             self.usage.remove(&project);
         }

@@ -4,10 +4,12 @@ mod admit;
 mod blobs;
 mod project;
 mod provider_keys;
+mod task_blobs;
 
-pub use blobs::{Blob, BlobUsage, Blobs};
+pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project, UPLOADS_MAX};
+pub use task_blobs::TaskBlobs;
 
 use crate::adapter::UploadLimit;
 use crate::cluster::Now;

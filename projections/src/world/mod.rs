@@ -7,7 +7,7 @@ mod retired;
 pub use batch::EventMetadata;
 pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
-pub use retired::{RetiredChange, RetiredJob, RowOutcome, TaskRow};
+pub use retired::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow};
 
 use crate::agents::Agents;
 use crate::aggregation::Aggregation;

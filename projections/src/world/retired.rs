@@ -1,4 +1,4 @@
-//! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows of finished tasks.
+//! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of tasks.
 
 use super::World;
 use crate::jobs::Job;
@@ -44,22 +44,38 @@ pub enum RowOutcome {
     Abandoned(Abandonment),
 }
 
+/// A blob that a task has uploaded. It exists while [`TaskBlobs`](crate::tenants::TaskBlobs) has its job as a source.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskBlob {
+    pub digest: Digest,
+    pub bytes: u64,
+    pub job: JobId,
+    /// The `blob.recorded` event.
+    pub recorded: EventIndex,
+}
+
 /// A change to the projection of retired jobs.
 #[derive(Clone, Debug)]
 pub enum RetiredChange {
     Add(Arc<RetiredJob>),
     /// Adds rows of one job, in the order of [`TaskRow::sequence`].
     AddRows(Arc<[TaskRow]>),
+    AddBlob(TaskBlob),
     /// Gives a new job the rows of the tasks that succeeded in an earlier one.
     ReuseRows {
         job: JobId,
         from: JobId,
     },
-    /// Removes a job and its rows, if they are there.
+    /// Removes a job with its rows and blobs, if they are there.
     RemoveJob(JobId),
 }
 
 impl World {
+    /// Returns whether anything has ever been put into the projection on disk, and may still be there.
+    pub fn has_records_on_disk(&self) -> bool {
+        self.jobs.has_records_on_disk() || !self.tenants.blobs().of_tasks().is_empty()
+    }
+
     /// Returns what the last batch changed in the projection of retired jobs, in order.
     pub fn retired_changes(&self) -> &[RetiredChange] {
         &self.batch.retired_changes

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
-     [--until INVARIANT] [--long-shards [MINUTES]] [--churn] [--verbose]";
+     [--until INVARIANT] [--long-shards [MINUTES]] [--durability] [--churn] [--verbose]";
 
 struct Arguments {
     seeds: u64,
@@ -54,6 +54,7 @@ fn arguments() -> Result<Arguments, String> {
                 let minutes = words.next_if(|next| !next.starts_with("--")).map(number).transpose()?;
                 parsed.options.long_shards = Some(minutes.map_or(Ok(LongShards::SHORTEST), LongShards::of_minutes)?);
             }
+            "--durability" => parsed.options.durability = true,
             "--plan" => parsed.plan = true,
             "--churn" => parsed.churn = true,
             "--verbose" => parsed.verbose = true,

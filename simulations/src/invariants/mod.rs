@@ -9,6 +9,7 @@ mod credits_paid_once;
 mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
+mod files_read_back;
 mod idempotent_submissions;
 mod jobs_stay_until_deleted;
 mod leases_exclusive_and_fenced;
@@ -51,6 +52,8 @@ pub enum Observation<'a> {
     ReadBack { node: u64, job: JobId, applied: EventIndex, found: bool },
     /// A client downloaded a job's output.
     Downloaded { digest: Digest, bytes: &'a [u8] },
+    /// A client read a range of an acknowledged file from a node, and got these bytes or a final error.
+    FileRead { node: u64, digest: Digest, expected: &'a [u8], read: Result<&'a [u8], String> },
     /// A node's state and its projection of retired jobs. If it `is_final`, no node is ahead of this one.
     Projection { node: u64, world: &'a World, retired: &'a RetiredJobs, is_final: bool },
     /// The blobs in the state, and those that each node has a file of. If the cluster `is_swept`, it has been idle long
@@ -120,6 +123,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(quota_matches_blobs::QuotaMatchesBlobs::default()),
         Box::new(open_jobs_keep_their_blobs::OpenJobsKeepTheirBlobs::default()),
         Box::new(files_match_blobs::FilesMatchBlobs::default()),
+        Box::new(files_read_back::FilesReadBack),
         Box::new(jobs_stay_until_deleted::JobsStayUntilDeleted::default()),
         Box::new(retired_jobs_leave_no_trace::RetiredJobsLeaveNoTrace::default()),
         Box::new(projection_matches_log::ProjectionMatchesLog::default()),

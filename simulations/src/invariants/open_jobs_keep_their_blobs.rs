@@ -6,7 +6,7 @@ use forge_event::*;
 use forge_projections::genesis::PROJECT;
 
 /// Failures that only the hub can be blamed for, given what clients submit.
-const HUB_FAILURES: [&str; 4] = ["blob-missing", "blob-not-granted", "wrong-output", "effect-panicked"];
+const HUB_FAILURES: [&str; 5] = ["blob-lost", "blob-missing", "blob-not-granted", "wrong-output", "effect-panicked"];
 
 #[derive(Default)]
 pub struct OpenJobsKeepTheirBlobs(Holds);

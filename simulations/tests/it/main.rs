@@ -2,4 +2,5 @@
 
 mod churn;
 mod corpus;
+mod durability;
 mod long_shards;

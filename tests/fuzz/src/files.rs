@@ -2,6 +2,7 @@
 
 use crate::input::{EXPOSURE, FUZZED, Input, TRACKS};
 use forge_adapters::climate_pca::netcdf;
+use forge_adapters::command::Slice;
 use forge_adapters::command::{InputFile, Table};
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::npy;
@@ -14,12 +15,18 @@ pub fn manifest(input: &Input<'_>) -> bool {
     if !input.submit("command", &json!({"argv": ["true"], "inputs": FUZZED})) {
         return input.submit("climate_pca", &json!({"manifest": FUZZED, "weights": "none", "modes": 1}));
     }
-    let files: Vec<InputFile> = serde_json::from_slice(input.bytes).expect("the manifest was accepted");
+    let files: Vec<InputFile> =
+        forge_adapters::command::manifest::load(&FUZZED, input).expect("the manifest was accepted");
     for file in &files {
-        let is_within = |blob_bytes| file.offset + file.bytes <= blob_bytes;
-        assert!(file.bytes == 0 || input.stat(&file.digest).is_ok_and(is_within), "{file:?}");
-        assert!(Path::new(&file.path).components().all(|part| matches!(part, Component::Normal(_))), "{file:?}");
-        assert_eq!(files.iter().filter(|other| Path::new(&other.path).starts_with(&file.path)).count(), 1, "{file:?}");
+        let is_within =
+            |slice: &Slice| input.bytes(&slice.digest).is_ok_and(|bytes| slice.offset + slice.bytes <= bytes);
+        assert!(file.entry.stored().is_none_or(is_within), "{file:?}");
+        assert!(Path::new(file.path()).components().all(|part| matches!(part, Component::Normal(_))), "{file:?}");
+        assert_eq!(
+            files.iter().filter(|other| Path::new(other.path()).starts_with(file.path())).count(),
+            1,
+            "{file:?}"
+        );
     }
     true
 }

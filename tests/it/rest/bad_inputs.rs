@@ -41,7 +41,10 @@ fn blob_files(dir: &str) -> usize {
         std::fs::read_dir(dir).expect("list the directory").map(|entry| entry.expect("an entry").path()).collect()
     };
     let dirs = entries(&Path::new(dir).join("blobs")).into_iter().filter(|path| path.is_dir());
-    dirs.filter(|path| path.file_name().is_some_and(|name| name.len() == 2)).map(|path| entries(&path).len()).sum()
+    dirs.filter(|path| path.file_name().is_some_and(|name| name.len() == 2))
+        .flat_map(|path| entries(&path))
+        .filter(|path| path.extension().is_none())
+        .count()
 }
 
 #[tokio::test]

@@ -83,9 +83,10 @@ async fn blobs_are_shared_between_nodes(cluster: &LocalCluster, store: &S3Server
             let part = two.send(Method::GET, &path, &[("range", range)], None).await.is(206);
             assert!(part.bytes == expected, "{range}");
         }
-        // A range is read from the store without caching the blob.
+        // A range of a large blob is read from the store without caching the blob.
         assert!(
-            !Path::new(cluster.data_dir(second)).join("blobs").join(&hex[..2]).join(&hex).exists(),
+            blob.len() <= 8 << 20
+                || !Path::new(cluster.data_dir(second)).join("blobs").join(&hex[..2]).join(&hex).exists(),
             "{second} cached blob {hex}"
         );
         assert!(store.keys().await.iter().all(|key| key.starts_with("/a/b/")), "every key must start with the prefix");

@@ -65,8 +65,11 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
         of(&task, &["state", "exit_code", "params", "fields", "agent", "attempt", "memory_limit_bytes"]),
         json!(["succeeded", 0, {"Exit_code": "0", "size": "-1"}, {"half": 2.5, "note": "ok"}, agent, 1, 64 << 20])
     );
-    let html = json!({"path": "out/a b.html", "saved_path": "2/out/a b.html", "bytes": 9, "executable": false});
-    assert!(task["outputs"].as_array().is_some_and(|outputs| outputs.len() == 2 && outputs.contains(&html)), "{task}");
+    let html = |output: &Value| {
+        of(output, &["path", "saved_path", "bytes", "executable"])
+            == json!(["out/a b.html", "2/out/a b.html", 9, false])
+    };
+    assert!(task["outputs"].as_array().is_some_and(|outputs| outputs.len() == 2 && outputs.iter().any(html)), "{task}");
 
     let summary = client.get(&format!("{tasks}/summary")).await.is(200).json();
     assert_eq!(of(&summary["counts"], &["total", "succeeded", "failed"]), json!([5, 2, 3]));

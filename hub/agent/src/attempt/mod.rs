@@ -15,9 +15,12 @@ pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
 
 use crate::blobs::ShardBlobs;
+use forge_adapters::command::TreeEntry;
 use forge_event::{EventIndex, LeaseId, ProjectId, Resources};
 use forge_kernels::host::Host;
 use std::fs::File;
+use std::io;
+use std::sync::Arc;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// A running shard. A [`Host`] provides it as its [extension](Host::extension).
@@ -41,13 +44,19 @@ pub struct Placement {
     pub room: Resources,
 }
 
-/// A file that a task has produced.
+/// An entry of a task's output tree.
 #[derive(Debug)]
 pub struct OutputFile {
-    /// Relative to the task's folder.
-    pub path: String,
-    pub executable: bool,
+    /// The digest of a file and the place where it is stored are set when it is uploaded.
+    pub entry: TreeEntry,
+    /// Empty unless the entry is a file.
     pub contents: Contents,
+}
+
+/// A folder that nothing changes any more, and that exists until it is dropped.
+pub trait KeptFolder: std::fmt::Debug + Send + Sync {
+    /// Opens the regular file at a relative path.
+    fn open(&self, path: &str) -> io::Result<File>;
 }
 
 /// The contents of an [`OutputFile`], or a task's value.
@@ -59,13 +68,19 @@ pub enum Contents {
         file: File,
         bytes: u64,
     },
+    /// The same for a file that is opened only when it is read, because its task has too many to keep them all open.
+    Closed {
+        folder: Arc<dyn KeptFolder>,
+        path: String,
+        bytes: u64,
+    },
 }
 
 impl Contents {
     pub fn bytes(&self) -> u64 {
         match self {
             Contents::Bytes(bytes) => bytes.len() as u64,
-            Contents::File { bytes, .. } => *bytes,
+            Contents::File { bytes, .. } | Contents::Closed { bytes, .. } => *bytes,
         }
     }
 }
@@ -109,7 +124,7 @@ impl Attempt {
         self.logs.get()
     }
 
-    /// Sets the task's output files, in the order in which its result lists them.
+    /// Sets the task's output files, which are sorted by path.
     pub fn attach(&self, outputs: Vec<OutputFile>) {
         *self.outputs.lock().unwrap_or_else(PoisonError::into_inner) = outputs;
     }

@@ -11,10 +11,14 @@ pub(crate) mod tests;
 mod transfer;
 
 use crate::machine::disk;
+use cache::User;
 use cache::{Cache, Entry};
 use forge_event::Digest;
+use forge_event::{JobId, ProjectId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::{self, Fault};
+use forge_protocol::CachedBlobs;
+use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -26,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::time::Instant;
 use tokio::runtime::Handle;
 use transfer::{Part, Transfers};
 pub(crate) use transfer::{UNREACHABLE, Upload};
@@ -36,6 +41,8 @@ pub const FOLDER: &str = "blobs";
 const OPEN_MAX: usize = 32;
 /// Uploads up to this size stay in the cache, because the job's next stage often reads them on the same agent.
 const KEPT_BYTES_MAX: u64 = 256 << 20;
+/// How often the hub is asked whether cached blobs have been deleted.
+const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a transfer checks whether its shard has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -46,6 +53,8 @@ pub struct Blobs {
     transfers: Transfers,
     scratch: PathBuf,
     runtime: Handle,
+    /// How far the current round of [`Blobs::inventory`] has got, and when the next may start.
+    round: Mutex<(cache::Cursor, Instant)>,
 }
 
 impl Blobs {
@@ -54,7 +63,31 @@ impl Blobs {
     /// The cache exceeds `cache_bytes_max` only while running shards have more than that open.
     pub fn new(data: &Path, cache_bytes_max: u64, runtime: Handle) -> Blobs {
         let cache = Cache::open(data.join(FOLDER), cache_bytes_max);
-        Blobs { cache, transfers: Transfers::default(), scratch: data.join(disk::SCRATCH_FOLDER), runtime }
+        Blobs {
+            cache,
+            transfers: Transfers::default(),
+            scratch: data.join(disk::SCRATCH_FOLDER),
+            runtime,
+            round: Mutex::new((None, Instant::now())),
+        }
+    }
+
+    /// Returns the next cached blobs to ask the hub about, if any are due.
+    pub(crate) fn inventory(&self) -> Option<CachedBlobs> {
+        let (cursor, due) = &mut *self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        if cursor.is_none() {
+            if Instant::now() < *due {
+                return None;
+            }
+            *due = Instant::now() + INVENTORY_INTERVAL;
+        }
+        self.cache.inventory(cursor)
+    }
+
+    /// Deletes blobs from the cache, in the background.
+    pub(crate) fn evict(self: &Arc<Blobs>, digests: Vec<Digest>) {
+        let blobs = self.clone();
+        self.runtime.spawn_blocking(move || digests.iter().for_each(|digest| blobs.cache.delete(digest)));
     }
 }
 
@@ -63,6 +96,7 @@ impl Blobs {
 pub struct ShardBlobs {
     blobs: Arc<Blobs>,
     access: Arc<BlobAccess>,
+    user: Arc<User>,
     open: Arc<OpenBlobs>,
     cancelled: Arc<AtomicBool>,
 }
@@ -93,7 +127,12 @@ impl OpenBlobs {
 impl ShardBlobs {
     pub(crate) fn new(blobs: Arc<Blobs>, access: BlobAccess) -> ShardBlobs {
         let open = Arc::new(OpenBlobs { files: Mutex::default(), blobs: blobs.clone() });
-        ShardBlobs { blobs, access: Arc::new(access), open, cancelled: Arc::default() }
+        ShardBlobs { blobs, access: Arc::new(access), user: Arc::default(), open, cancelled: Arc::default() }
+    }
+
+    /// Says which job the shard belongs to.
+    pub(crate) fn of_job(self, project: ProjectId, job: JobId) -> ShardBlobs {
+        ShardBlobs { user: Arc::new(User { project, job, write_query: self.access.write_query.clone() }), ..self }
     }
 
     /// Makes transfers stop once `cancelled` is set.
@@ -117,6 +156,13 @@ impl ShardBlobs {
     /// Closes the blobs that the shard has read, which allows them to be evicted.
     pub(crate) fn close(&self) {
         self.open.close();
+    }
+
+    /// Has the next read verify a cached blob again.
+    pub(crate) fn distrust(&self, digest: &Digest) -> Result<(), Fault> {
+        self.open(digest)?.0.distrust();
+        self.close();
+        Ok(())
     }
 
     /// Uploads a blob without caching it.
@@ -164,7 +210,7 @@ impl ShardBlobs {
         if let Some(open) = files.iter().rev().find(|(entry, _)| entry.digest == *digest) {
             return Ok(open.clone());
         }
-        let open = self.blobs.cache.entry(*digest, self.grant(digest)?.bytes).map_err(disk_error)?;
+        let open = self.blobs.cache.entry_for(&self.user, *digest, self.grant(digest)?.bytes).map_err(disk_error)?;
         if files.len() == OPEN_MAX {
             files.pop_front();
         }
@@ -185,15 +231,20 @@ impl ShardBlobs {
         self.block_on(async {
             loop {
                 // Whoever waits here finds the blocks that were downloaded in the meantime.
-                let mut hashes = entry.download.lock().await;
+                let _turn = entry.download.lock().await;
                 let Some(next) = entry.next_download(&range) else { return Ok(()) };
                 let part = if next == (0..entry.bytes) {
                     Part::Whole
                 } else {
-                    if hashes.is_empty() {
-                        *hashes = transfers.block_hashes(&self.access, grant).await?;
-                    }
-                    Part::Blocks { range: next.clone(), hashes: &hashes[cache::blocks(&next)] }
+                    let hashes = match entry.hashes.get() {
+                        Some(hashes) => hashes,
+                        None => {
+                            let hashes = transfers.block_hashes(&self.access, grant).await?;
+                            entry.hashes.get_or_init(|| hashes)
+                        }
+                    };
+                    let blocks = (next.start / BLOCK_BYTES) as usize..next.end.div_ceil(BLOCK_BYTES) as usize;
+                    Part::Blocks { range: next.clone(), hashes: &hashes[blocks] }
                 };
                 self.blobs.cache.reserve(entry, &next);
                 transfers.download(&self.access, grant, &part, file).await?;
@@ -204,7 +255,7 @@ impl ShardBlobs {
 
     /// Copies an upload into the cache, unless it is there already or being downloaded.
     fn keep(&self, digest: Digest, upload: &Upload) -> io::Result<()> {
-        let (entry, file) = self.blobs.cache.entry(digest, upload.bytes())?;
+        let (entry, file) = self.blobs.cache.entry_for(&self.user, digest, upload.bytes())?;
         let whole = 0..entry.bytes;
         let turn = entry.download.try_lock();
         if turn.is_err() || entry.next_download(&whole).is_none() {

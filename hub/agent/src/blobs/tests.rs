@@ -1,9 +1,10 @@
 //! Tests of the cache and of streaming transfers, against a minimal HTTP server.
 
+use super::cache::CHUNK_BYTES;
 use super::cache::WHOLE_BYTES_MAX;
 use super::*;
 use forge_projections::adapter::Blobs as _;
-use forge_protocol::blocks::{BLOCK_BYTES, BlockHasher};
+use forge_protocol::blocks::BlockHasher;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 const AMPLE_CACHE_BYTES: u64 = 8 << 30;
-const LARGE_BYTES: u64 = WHOLE_BYTES_MAX + 3 * BLOCK_BYTES / 2;
+const LARGE_BYTES: u64 = WHOLE_BYTES_MAX + 3 * CHUNK_BYTES / 2;
 
 /// A hub's blob store, and an agent that uses it.
 pub(crate) struct Rig {
@@ -127,6 +128,7 @@ impl Rig {
             self.blobs.clone(),
             BlobAccess { bases, ca: None, read, read_query: None, write_query: String::new() },
         )
+        .of_job(ProjectId(4), JobId(7))
     }
 
     /// Reads a range of a blob in a new shard, and checks its contents.
@@ -173,16 +175,16 @@ fn corrupt_downloads_and_block_hashes_are_fetched_again_from_the_next_hub() {
         rig.hub.corrupts_download.store(true, Ordering::Relaxed);
         rig.read(blob, 0..1).expect("read");
     }
-    assert_eq!(rig.downloaded_bytes(), 2 * 1000 + 2 * BLOCK_BYTES);
+    assert_eq!(rig.downloaded_bytes(), 2 * 1000 + 2 * CHUNK_BYTES);
 }
 
 #[test]
 fn only_the_blocks_that_are_read_or_linked_are_downloaded() {
     let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
-    rig.link(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
+    rig.link(0, 10 * CHUNK_BYTES - 5..10 * CHUNK_BYTES + 5).expect("read across two blocks");
     rig.read(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
-    rig.link(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
-    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * BLOCK_BYTES / 2, false));
+    rig.link(0, 9 * CHUNK_BYTES..11 * CHUNK_BYTES).expect("read from the cache");
+    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * CHUNK_BYTES / 2, false));
     rig.read(0, 0..LARGE_BYTES).expect("read the rest");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
     assert_eq!(rig.read(0, LARGE_BYTES..LARGE_BYTES + 1).map_err(|fault| fault.code), Err("blob-unreadable"));
@@ -190,19 +192,19 @@ fn only_the_blocks_that_are_read_or_linked_are_downloaded() {
 
 #[test]
 fn concurrent_shards_share_downloads() {
-    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
+    let rig = Rig::new(Hub::with([pattern(3 * CHUNK_BYTES), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     std::thread::scope(|scope| {
         for blob in [0, 1].repeat(4) {
             let rig = &rig;
-            scope.spawn(move || rig.link(blob, 0..2 * BLOCK_BYTES).expect("link"));
+            scope.spawn(move || rig.link(blob, 0..2 * CHUNK_BYTES).expect("link"));
         }
     });
-    assert_eq!(rig.downloaded_bytes(), 5 * BLOCK_BYTES);
+    assert_eq!(rig.downloaded_bytes(), 5 * CHUNK_BYTES);
 }
 
 #[test]
 fn tasks_that_start_together_download_an_unlisted_blob_once() {
-    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES)]), AMPLE_CACHE_BYTES);
+    let rig = Rig::new(Hub::with([pattern(3 * CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
     let (digest, blob) = &rig.hub.blobs[0];
     let run = || {
         let (task, mut last) = (rig.task(), [0]);
@@ -211,7 +213,7 @@ fn tasks_that_start_together_download_an_unlisted_blob_once() {
     };
     std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(run))));
     run();
-    assert_eq!(rig.downloaded_bytes(), 3 * BLOCK_BYTES);
+    assert_eq!(rig.downloaded_bytes(), 3 * CHUNK_BYTES);
 }
 
 #[test]
@@ -239,14 +241,14 @@ fn only_complete_blobs_survive_a_restart() {
         rig.read(0, 0..1).and(rig.link(1, 0..1)).expect("read");
         rig.blobs = Arc::new(Blobs::new(rig.data.path(), AMPLE_CACHE_BYTES, rig.blobs.runtime.clone()));
     }
-    assert_eq!(rig.downloaded_bytes(), 1000 + 2 * BLOCK_BYTES);
+    assert_eq!(rig.downloaded_bytes(), 1000 + 2 * CHUNK_BYTES);
     assert_eq!(fs::read_dir(rig.data.path().join(FOLDER)).expect("the cache exists").count(), 1);
 }
 
 #[test]
 fn parts_are_uploaded_as_one_blob() {
     let rig = Rig::empty();
-    let blob = pattern(5 * BLOCK_BYTES / 2);
+    let blob = pattern(5 * CHUNK_BYTES / 2);
     for part_bytes in [blob.len(), 700_001] {
         let stored = rig.shard().put(&mut blob.chunks(part_bytes).map(|part| Ok(part.to_vec())));
         assert_eq!(stored, Ok((Digest::of(&blob), blob.len() as u64)));

@@ -246,7 +246,7 @@ impl Transfers {
             if status.is_success() {
                 return Ok(());
             }
-            Err(upload_error(status, &next_part(response.text()).await.unwrap_or_default()))
+            Err(classify(status, &next_part(response.text()).await.unwrap_or_default()))
         };
         try_hubs(access, upload).await.map_err(|error| {
             let (code, reason) = match error {
@@ -258,11 +258,12 @@ impl Transfers {
     }
 }
 
-/// Classifies the response to a failed upload. Its status is not enough: an ended lease is a 409, like a full quota.
-fn upload_error(status: reqwest::StatusCode, body: &str) -> FetchError {
+/// Classifies the response to a failed request. Its status is not enough: an ended lease is a 409, like a full quota.
+fn classify(status: reqwest::StatusCode, body: &str) -> FetchError {
     let problem: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
     let detail = problem["detail"].as_str().unwrap_or(body);
     match problem["code"].as_str() {
+        Some("blob-lost") => FetchError::Rejected("blob-lost", detail.into()),
         Some("quota-exceeded") => FetchError::Rejected(ShardReportedFailed::OVER_QUOTA, detail.into()),
         _ if status == reqwest::StatusCode::PAYLOAD_TOO_LARGE => {
             FetchError::Rejected("output-too-large", detail.into())
@@ -273,9 +274,8 @@ fn upload_error(status: reqwest::StatusCode, body: &str) -> FetchError {
 
 fn download_fault(grant: &BlobGrant, error: FetchError) -> Fault {
     match error {
-        FetchError::Failed(reason) | FetchError::Rejected(_, reason) => {
-            Fault::new(UNREACHABLE, format!("blob {}: {reason}", grant.digest))
-        }
+        FetchError::Rejected(code, reason) => Fault::new(code, reason),
+        FetchError::Failed(reason) => Fault::new(UNREACHABLE, format!("blob {}: {reason}", grant.digest)),
         FetchError::DiskFull(reason) => {
             disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
         }
@@ -307,7 +307,7 @@ async fn try_hubs<T>(
 enum FetchError {
     /// The local disk is full, so trying another hub will not help.
     DiskFull(String),
-    /// The hub rejected an upload for its size, and so would any other. Has the shard's failure code.
+    /// The hub rejected an upload for its size or has lost a blob, and so would any other. Has the shard's failure code.
     Rejected(&'static str, String),
     Failed(String),
 }
@@ -358,7 +358,7 @@ async fn expect_success(response: reqwest::Response) -> Result<reqwest::Response
     if status.is_success() {
         return Ok(response);
     }
-    Err(FetchError::Failed(format!("{status}: {}", next_part(response.text()).await.unwrap_or_default())))
+    Err(classify(status, &next_part(response.text()).await.unwrap_or_default()))
 }
 
 /// Writes a response body to its place in `file`, and verifies it.
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn only_a_full_quota_is_reported_as_one() {
         let conflict = |code: &str| {
-            upload_error(reqwest::StatusCode::CONFLICT, &serde_json::json!({"code": code, "detail": "why"}).to_string())
+            classify(reqwest::StatusCode::CONFLICT, &serde_json::json!({"code": code, "detail": "why"}).to_string())
         };
         assert_eq!(conflict("quota-exceeded"), FetchError::Rejected("blob-quota-exceeded", "why".into()));
         assert_eq!(conflict("invalid-transition"), FetchError::Failed("409 Conflict: why".into()));

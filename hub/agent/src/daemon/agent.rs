@@ -11,8 +11,10 @@ use crate::session::End;
 use crate::session::{self, AgentState, Host, Order, ShardEvent};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
+use forge_event::Digest;
 use forge_event::{AgentId, LeaseId};
 use forge_network::Identity;
+use forge_protocol::CachedBlobs;
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress, Welcome};
@@ -163,6 +165,14 @@ impl Host for LocalHost {
 
     fn cancel(&mut self, lease: LeaseId) {
         self.work.cancel(lease);
+    }
+
+    fn inventory(&self) -> Option<CachedBlobs> {
+        self.work.blobs.inventory()
+    }
+
+    fn evict(&self, digests: Vec<Digest>) {
+        self.work.blobs.evict(digests);
     }
 
     async fn next(&mut self) -> ShardEvent {

@@ -97,6 +97,9 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
         let errno = |error: io::Error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL);
         let stdin = stdin.as_ref().map_or(Ok(Stdio::null()), |stdin| stdin.try_clone().map(Stdio::from));
         command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin.map_err(errno)?);
+        if let Some(path) = &program.stdout {
+            command.stdout(File::create(path).map_err(errno)?);
+        }
         if is_group_leader {
             command.process_group(0);
         }

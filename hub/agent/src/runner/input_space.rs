@@ -62,5 +62,5 @@ impl Drop for Claim {
 }
 
 fn disk_bytes(input: &InputFile) -> u64 {
-    input.bytes.saturating_add(ENTRY_BYTES)
+    input.entry.bytes().saturating_add(ENTRY_BYTES)
 }

@@ -26,6 +26,7 @@ mod process;
 pub(crate) mod readable;
 mod request;
 mod scratch;
+mod staging;
 mod supervisor;
 pub(crate) mod tree;
 mod usage;

@@ -110,6 +110,8 @@ pub struct ProcessSpec {
     /// Absolute paths that the program may read and execute, besides the system's programs and libraries. Only
     /// [`Sandbox::run`](super::Sandbox::run) grants them; the paths of a workspace are fixed when it is created.
     pub readable: Vec<String>,
+    /// A file in the working directory that receives stdout.
+    pub stdout: Option<String>,
 }
 
 impl ProcessSpec {
@@ -127,6 +129,7 @@ impl ProcessSpec {
             name: name.into(),
             path,
             arguments: Vec::new(),
+            stdout: None,
             environment: vec![("PATH".into(), search_path.clone())],
             readable: readable.filter_map(|path| path.into_os_string().into_string().ok()).collect(),
         })

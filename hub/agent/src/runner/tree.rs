@@ -57,10 +57,20 @@ pub fn names(folder: impl AsFd) -> io::Result<impl Iterator<Item = io::Result<Os
     Ok(names.filter(|name: &io::Result<OsString>| !name.as_ref().is_ok_and(|name| name == "." || name == "..")))
 }
 
-/// Returns the type and the inode number of an entry.
-pub fn inspect(folder: impl AsFd, name: impl AsRef<Path>) -> io::Result<(FileType, u64)> {
+/// Tells an entry from one that has replaced it, which may have the same inode number, and from what it was before a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Identity {
+    pub inode: u64,
+    /// The modification time and the size of anything but a directory.
+    version: Option<(i64, u64, i64)>,
+}
+
+/// Returns the type and the identity of an entry.
+pub fn inspect(folder: impl AsFd, name: impl AsRef<Path>) -> io::Result<(FileType, Identity)> {
     let found = statat(folder, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?;
-    Ok((FileType::from_raw_mode(found.st_mode), found.st_ino))
+    let kind = FileType::from_raw_mode(found.st_mode);
+    let version = (kind != FileType::Directory).then_some((found.st_mtime, found.st_mtime_nsec as _, found.st_size));
+    Ok((kind, Identity { inode: found.st_ino, version }))
 }
 
 /// Removes an entry with everything beneath it, if it exists.
@@ -98,7 +108,7 @@ pub fn remove(parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
 /// What a file or directory was before any task ran.
 #[derive(Debug)]
 pub struct Snapshot {
-    inode: u64,
+    identity: Identity,
     /// `None` for files, and for directories that tasks cannot change.
     entries: Option<BTreeMap<OsString, Snapshot>>,
 }
@@ -106,9 +116,9 @@ pub struct Snapshot {
 impl Snapshot {
     /// Records an entry and everything beneath it, except the contents of the `read_only` inodes.
     pub fn take(parent: BorrowedFd<'_>, name: &Path, read_only: &BTreeSet<u64>) -> io::Result<Snapshot> {
-        let (kind, inode) = inspect(parent, name)?;
-        if kind != FileType::Directory || read_only.contains(&inode) {
-            return Ok(Snapshot { inode, entries: None });
+        let (kind, identity) = inspect(parent, name)?;
+        if kind != FileType::Directory || read_only.contains(&identity.inode) {
+            return Ok(Snapshot { identity, entries: None });
         }
         let (folder, mut entries) = (open_folder(parent, name)?, BTreeMap::new());
         for name in names(&folder)? {
@@ -116,12 +126,12 @@ impl Snapshot {
             let entry = Snapshot::take(folder.as_fd(), name.as_ref(), read_only)?;
             entries.insert(name, entry);
         }
-        Ok(Snapshot { inode, entries: Some(entries) })
+        Ok(Snapshot { identity, entries: Some(entries) })
     }
 
     /// Removes everything that was added since the snapshot. Fails if anything was removed or replaced.
     pub fn restore(&self, parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
-        if inspect(parent, name)?.1 != self.inode {
+        if inspect(parent, name)?.1 != self.identity {
             return Err(io::Error::other(format!("`{}` was replaced", name.display())));
         }
         let Some(entries) = &self.entries else { return Ok(()) };

@@ -9,19 +9,21 @@ use super::process::{Observer, Runner};
 use super::readable;
 use super::request::{Action, Limits, ProcessSpec};
 use super::scratch::{Scratch, unwritable};
+use super::staging;
+use super::tree::Identity;
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
-use crate::blobs::ShardBlobs;
-use crate::machine::disk::split;
+use forge_adapters::command::EntryKind;
 use forge_adapters::command::InputFile;
 use forge_kernels::host::{Host, Stop};
-use rustix::fs::{AtFlags, CWD, Mode, fchmod, linkat, mkdirat, renameat};
+use rustix::fs::{CWD, Mode, fchmod, mkdirat, renameat};
+use rustix::fs::{FileType, symlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, Permissions};
+use std::io::{self};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
+use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 
 /// Where an input is assembled, in the base of the scratch directory.
@@ -41,6 +43,8 @@ pub struct SharedInputs<'a> {
     pub files: &'a [InputFile],
     /// The folders among them to which a task can add files. It includes the parents of each.
     pub writable_folders: &'a BTreeSet<String>,
+    /// Whether other tasks need the same files. Only then are large ones linked, which programs such as gzip dislike.
+    pub has_other_tasks: bool,
 }
 
 #[derive(Debug)]
@@ -51,9 +55,11 @@ pub struct Workspace {
     profile: Profile,
     /// Of each directory that tasks can write to.
     snapshots: Vec<(&'static str, Snapshot)>,
-    /// The [`identity`] of each input that only the current task has, by path.
-    own_inputs: BTreeMap<String, [i64; 3]>,
+    /// By path: the outermost read-only inputs, and the files that only the current task has.
+    sealed_inputs: BTreeMap<String, Identity>,
+    own_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
+    has_other_tasks: bool,
     work: OwnedFd,
     base: OwnedFd,
     /// Absolute.
@@ -102,8 +108,10 @@ impl Workspace {
             sandbox: sandbox.clone(),
             profile: Profile { isolation, limits, readable, input_inodes: BTreeSet::new(), commands: None },
             snapshots: Vec::new(),
+            sealed_inputs: BTreeMap::new(),
             own_inputs: BTreeMap::new(),
             own_input_bytes: 0,
+            has_other_tasks: inputs.has_other_tasks,
             work,
             base,
             path,
@@ -126,61 +134,97 @@ impl Workspace {
         Ok(workspace)
     }
 
-    /// Creates an input. `writable_folders` is given for one that all tasks share.
+    /// Creates an input. `writable_folders` is given for one that all tasks share. Any other belongs to its task.
     fn stage(
         &mut self,
         input: &InputFile,
         writable_folders: Option<&BTreeSet<String>>,
         host: &mut dyn Host,
-    ) -> Result<Metadata, Stop> {
-        let InputFile { path, digest, offset, bytes, executable, .. } = input;
+    ) -> Result<Identity, Stop> {
         host.progress(0, 1)?;
-        // A link to the cache is safe from a task that does not own the file, or cannot make it writable.
-        let isolation = self.profile.isolation;
-        let is_protected =
-            if isolation.has_namespaces() { writable_folders.is_some() } else { isolation.has_seccomp() };
-        let (incoming, range) = (self.path.join(INCOMING), *offset..offset.saturating_add(*bytes));
-        let is_whole = *bytes > 0 && *offset == 0 && host.blobs().bytes(digest)? == *bytes;
-        let cache = ShardBlobs::of(host).filter(|_| is_whole && !executable && (is_root() || is_protected));
-        if !cache.map_or(Ok(false), |blobs| blobs.link(digest, std::slice::from_ref(&range), &incoming))? {
-            let claims = if writable_folders.is_some() { &mut self.shared_claims } else { &mut self.own_claims };
-            claims.push(self.space.claim(input)?);
-            let mut file = File::create_new(&incoming).map_err(unwritable)?;
-            for part in split(range) {
-                let mut buffer = vec![0; (part.end - part.start) as usize];
-                host.read(digest, part.start, &mut buffer)?;
-                file.write_all(&buffer).map_err(unwritable)?;
+        let (path, incoming) = (input.path(), self.path.join(INCOMING));
+        let is_writable = |folder: &str| writable_folders.is_none_or(|folders| folders.contains(folder));
+        let folder = self.create_folders(parents(path), is_writable).map_err(unwritable)?;
+        match &input.entry.kind {
+            EntryKind::Folder => create_folder(&folder, last_name(path), is_writable(path)).map(drop),
+            EntryKind::Link { target } => symlinkat(target, &folder, last_name(path)).map_err(io::Error::from),
+            EntryKind::File { .. } => {
+                self.create_file(input, writable_folders.is_some(), &incoming, host)?;
+                renameat(&self.base, INCOMING, &folder, last_name(path)).map_err(io::Error::from)
             }
-            let mode = if *executable { 0o555 } else { 0o444 };
-            file.set_permissions(Permissions::from_mode(mode)).map_err(unwritable)?;
         }
-        let place = || {
-            let (staged, mut folder) = (fs::metadata(&incoming)?, self.work.try_clone()?);
-            for parent in parents(path) {
-                let is_writable = writable_folders.is_none_or(|folders| folders.contains(parent));
-                folder = create_folder(&folder, last_name(parent), is_writable)?;
+        .and_then(|()| Ok(tree::inspect(&folder, last_name(path))?.1))
+        .map_err(unwritable)
+    }
+
+    fn create_file(
+        &mut self,
+        input: &InputFile,
+        is_shared: bool,
+        path: &Path,
+        host: &mut dyn Host,
+    ) -> Result<(), Stop> {
+        // A task cannot change a file that it does not own or that is mounted read-only, whatever the file's mode. Under
+        // seccomp alone, it cannot change the mode.
+        let isolation = self.profile.isolation;
+        let is_protected = is_root() || (is_shared && isolation.has_namespaces());
+        let may_link = is_protected || (isolation.has_seccomp() && !isolation.has_namespaces());
+        if may_link && is_shared && self.has_other_tasks && staging::link(&input.entry, path, host)? {
+            return Ok(());
+        }
+        let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
+        claims.push(self.space.claim(input)?);
+        let file = staging::copy(&input.entry, path, is_protected || input.is_writable, host)?;
+        if input.is_writable && is_root() {
+            fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
+        }
+        Ok(())
+    }
+
+    /// Creates nested folders, outermost first, and opens the last one.
+    fn create_folders<'p>(
+        &self,
+        mut paths: impl Iterator<Item = &'p str>,
+        is_writable: impl Fn(&str) -> bool,
+    ) -> io::Result<OwnedFd> {
+        paths
+            .try_fold(self.work.try_clone()?, |parent, path| create_folder(&parent, last_name(path), is_writable(path)))
+    }
+
+    /// Creates a folder for the next task's outputs, unless an input is in the way.
+    ///
+    /// # Errors
+    /// Fails if the folder cannot be written.
+    pub fn add_folder(&self, path: &str) -> Result<(), Stop> {
+        match self.create_folders(parents(&format!("{path}/")).filter(|path| !path.is_empty()), |_| true) {
+            Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => {
+                Err(unwritable(error))
             }
-            renameat(&self.base, INCOMING, &folder, last_name(path))?;
-            Ok(staged)
-        };
-        place().map_err(unwritable)
+            _ => Ok(()),
+        }
     }
 
     /// Makes the staged folders read-only, and returns the outermost read-only files and folders.
     fn seal(&mut self, inputs: SharedInputs<'_>) -> io::Result<Vec<String>> {
         let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
-        let paths = || inputs.files.iter().map(|file| file.path.as_str());
-        for folder in BTreeSet::from_iter(paths().flat_map(parents).filter(is_sealed)) {
-            fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(0o555))?;
+        let paths = || inputs.files.iter().map(InputFile::path);
+        let empty = inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
+        // Copies and archives inherit the mode, so it is read-only just where neither ownership nor a mount protects a folder.
+        let mode = if is_root() || self.profile.isolation.has_namespaces() { 0o755 } else { 0o555 };
+        for folder in BTreeSet::from_iter(paths().flat_map(parents).chain(empty).filter(is_sealed)) {
+            fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
         }
-        let outermost = BTreeSet::from_iter(paths().map(|path| parents(path).find(is_sealed).unwrap_or(path)));
-        for path in &outermost {
-            let (_, inode) = tree::inspect(&self.work, path)?;
-            self.profile.input_inodes.insert(inode);
-            // A second link keeps the number from going to a file with which a task replaces this one.
-            let _ = linkat(&self.work, *path, &self.base, format!("input-{inode}"), AtFlags::empty());
+        let mut mounts = Vec::new();
+        for path in BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed))) {
+            let (kind, identity) = tree::inspect(&self.work, path)?;
+            self.sealed_inputs.insert(path.into(), identity);
+            // A mount would follow a link.
+            if kind != FileType::Symlink {
+                self.profile.input_inodes.insert(identity.inode);
+                mounts.push(path.into());
+            }
         }
-        Ok(outermost.into_iter().map(String::from).collect())
+        Ok(mounts)
     }
 
     /// Returns the runner, and starts another if the last task has ended it.
@@ -211,9 +255,11 @@ impl Workspace {
     /// Fails if the input cannot be downloaded or written.
     pub fn add_input(&mut self, input: &InputFile, host: &mut dyn Host) -> Result<(), Stop> {
         let staged = self.stage(input, None, host)?;
-        self.own_inputs.insert(input.path.clone(), identity(&staged));
-        let entries = input.path.split('/').count() as u64;
-        self.own_input_bytes += staged.len().max(staged.blocks() * 512) + 2 * entries * ENTRY_BYTES;
+        if input.entry.kind != EntryKind::Folder && !input.is_writable {
+            self.own_inputs.insert(input.path().into(), staged);
+        }
+        let entries = input.path().split('/').count() as u64;
+        self.own_input_bytes += input.entry.bytes() + 2 * entries * ENTRY_BYTES;
         Ok(())
     }
 
@@ -231,11 +277,9 @@ impl Workspace {
         self.work.as_fd()
     }
 
-    /// Whether the entry at `path`, which has this inode number, is a shared input or an unchanged one of the task.
-    pub fn is_input(&self, path: &str, inode: u64) -> bool {
-        let found = || tree::open_file(self.work(), path).and_then(|file| file.metadata()).ok();
-        self.profile.input_inodes.contains(&inode)
-            || self.own_inputs.get(path).is_some_and(|staged| found().is_some_and(|file| identity(&file) == *staged))
+    /// Whether the entry at `path` is a read-only input that the task has not replaced.
+    pub fn is_input(&self, path: &str, identity: Identity) -> bool {
+        self.sealed_inputs.get(path).or(self.own_inputs.get(path)) == Some(&identity)
     }
 
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
@@ -248,11 +292,6 @@ impl Workspace {
 
 fn is_root() -> bool {
     rustix::process::geteuid().is_root()
-}
-
-/// Returns what changes when a file is written or replaced.
-fn identity(file: &Metadata) -> [i64; 3] {
-    [file.ino() as i64, file.mtime(), file.mtime_nsec()]
 }
 
 /// Returns the paths of the folders that a relative path passes through, outermost first.

@@ -1,6 +1,8 @@
 //! What a session needs from the machine that it runs on.
 
+use forge_event::Digest;
 use forge_event::LeaseId;
+use forge_protocol::CachedBlobs;
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, HubAddress, Welcome};
 
@@ -37,6 +39,14 @@ pub trait Host: Send {
     fn read_log(&self, request: LogRequest) -> LogPart {
         LogPart::empty(request.offset)
     }
+
+    /// Returns the next cached blobs to ask the hub about, if any are due.
+    fn inventory(&self) -> Option<CachedBlobs> {
+        None
+    }
+
+    /// Removes blobs that have been deleted from the cache.
+    fn evict(&self, _: Vec<Digest>) {}
 
     /// Called when the agent starts to shut down.
     fn draining(&mut self) {}

@@ -299,6 +299,9 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
         if self.report_at <= now {
             self.report_at = now + REPORT_INTERVAL;
+            if let Some(cached) = self.agent.host.inventory() {
+                self.send_control(&AgentToHub::Cached(cached)).await?;
+            }
             let load = self.agent.host.load_permille();
             let shards = self.agent.progress();
             if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
@@ -327,6 +330,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         match message {
             HubToAgent::Addresses(hubs) => {
                 self.agent.host.hubs_changed(&hubs);
+                Ok(())
+            }
+            HubToAgent::Evict(digests) => {
+                self.agent.host.evict(digests);
                 Ok(())
             }
             // The node is shutting down. The agent keeps its leases and moves to another node.

@@ -49,7 +49,7 @@ pub(crate) struct Work {
     /// Cloned for each compute task.
     report_sender: mpsc::Sender<Report>,
     reports: mpsc::Receiver<Report>,
-    blobs: Arc<Blobs>,
+    pub blobs: Arc<Blobs>,
     checkpoint_interval: Duration,
     /// Shared with the agent's handle.
     pub counts: Arc<Mutex<ShardCounts>>,
@@ -237,7 +237,9 @@ impl Work {
             self.hand_back_times.pop_front_if(|(_, lease)| *lease == assign.lease);
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
-            let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
+            let blobs = assign
+                .blobs
+                .map(|access| ShardBlobs::new(self.blobs.clone(), access).of_job(assign.project, assign.lease.job));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
             // Shards that start at the same time cannot tell which GPUs the others will free, so each frees all that it can.
             let free = self.queue.free();

@@ -112,6 +112,9 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
         ];
         output::lines(&[&summary[..], lines].concat());
     }
+    if let Some(damage) = &backup.manifest.damaged_records {
+        output::warn(&format!("the backup lacks records of finished jobs that {node} had lost: {damage}"));
+    }
     for (first, last) in damaged {
         output::err(&format!("warning: the backup lacks events {first} to {last}, which {node} had lost"));
     }
@@ -132,7 +135,7 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
     let (backup, lost) = taken.inspect_err(|_| drop(folder.discard()))?;
     let backup = folder.publish(backup)?;
     // An earlier backup may have what this one lacks.
-    let keep = keep.filter(|_| lost.is_empty() && backup.manifest.damaged.is_empty());
+    let keep = keep.filter(|_| lost.is_empty() && backup.manifest.is_intact());
     let deleted = keep.map_or(Ok(0), |count| folder.keep(&backup, count.get()))?;
     let fields = json!({
         "downloaded": downloads.count, "downloaded_bytes": downloads.bytes, "backups_deleted": deleted,
@@ -142,7 +145,7 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
     lines.extend(keep.map(|_| ("deleted", counted(deleted as u64, "older backup"))));
     report(&session.global, &backup, fields, &lines)?;
     let Some(first) = lost.first() else {
-        return Ok(if backup.manifest.damaged.is_empty() { 0 } else { VERIFICATION });
+        return Ok(if backup.manifest.is_intact() { 0 } else { VERIFICATION });
     };
     let detail = format!(
         "the backup lacks {} that the cluster has lost, among them {first}",
@@ -159,16 +162,16 @@ async fn take(
     local: bool,
     downloads: &mut Downloads,
 ) -> Result<(Backup, BTreeSet<Digest>), Failure> {
-    let path = if local { "/v1/backup?consistency=local" } else { "/v1/backup" };
+    let query = if local { "?consistency=local" } else { "" };
     let mut gone_before = BTreeSet::new();
     for _ in 0..ROUNDS_MAX {
         let mut receiver = folder.receive()?;
-        let mut chunks = session.client.stream(path, &[], IDLE_TIMEOUT).await?;
+        let mut chunks = session.client.stream(&format!("/v1/backup{query}"), &[], IDLE_TIMEOUT).await?;
         while let Some(chunk) = chunks.next().await {
             receiver.push(&chunk?)?;
         }
         let backup = folder.check(receiver)?;
-        let gone = download(session, &backup, downloads).await?;
+        let gone = download(session, &backup, query, downloads).await?;
         // An object that was deleted is not listed again, so one that is gone twice has been lost.
         if gone.is_subset(&gone_before) {
             return Ok((backup, gone));
@@ -180,7 +183,12 @@ async fn take(
 }
 
 /// Downloads the objects that the directory lacks. Returns those that the cluster no longer has.
-async fn download(session: &Session, backup: &Backup, done: &mut Downloads) -> Result<BTreeSet<Digest>, Failure> {
+async fn download(
+    session: &Session,
+    backup: &Backup,
+    query: &str,
+    done: &mut Downloads,
+) -> Result<BTreeSet<Digest>, Failure> {
     let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(|object| backup.has(object)));
     let fetch = async |object: Result<Object, BackupError>| {
         let digest = object?.digest;
@@ -189,11 +197,13 @@ async fn download(session: &Session, backup: &Backup, done: &mut Downloads) -> R
         std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         match session
             .client
-            .download(&format!("/v1/backup/objects/{digest}"), &digest, &file)
+            .download(&format!("/v1/backup/objects/{digest}{query}"), &digest, &file)
             .await
             .map_err(Failure::from)
         {
-            Err(failure) if failure.code() == Code::NotFound.name() => Ok((digest, None)),
+            Err(failure) if [Code::NotFound.name(), Code::BlobLost.name()].contains(&failure.code()) => {
+                Ok((digest, None))
+            }
             downloaded => downloaded.map(|bytes| (digest, Some(bytes))),
         }
     };

@@ -8,6 +8,7 @@ use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::blob::Blob as ListedBlob;
 use forge_api::readable::{self, counted};
+use forge_client::Keep;
 use forge_client::{BlobStat, path};
 use forge_event::Digest;
 use serde::Serialize;
@@ -88,7 +89,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let format = session.global.output;
     match verb {
         Verb::Put { file } => {
-            let (digest, bytes) = session.client.upload(&file).await?;
+            let (digest, bytes) = session.client.upload(&file, Keep::UntilDeleted).await?;
             match format.is_json() {
                 true => output::json(&Blob { digest, bytes }),
                 false => output::out(&format!("{digest}\n")),

@@ -3,10 +3,13 @@
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
+use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::Code;
 use forge_api::agent::NodeInvite;
+use forge_api::cluster::LostBlob;
+use forge_api::cluster::MemberFiles;
 use forge_api::cluster::{Cluster, Leadership, Member, MemberRole, NodeRemoval};
 use forge_api::readable::{bytes, counted};
 use forge_api::requests::{InviteRequest, TransferRequest};
@@ -19,13 +22,16 @@ use std::time::Duration;
 /// How long `status` waits for a leader election before falling back to one node's view.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
+/// The pause between two looks at a removal that waits for files.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 pub const HELP: &str = "\
 Common tasks:
   Add a node       forge cluster add              prints a join token; then, on the new machine:
                    forge hub init --data DIR --join TOKEN && forge hub run --data DIR
-                   The node becomes a voter once it has caught up. The number of voters is
+                   It votes once it has the log and all files. The number of voters is
                    kept odd, so a second node remains a standby until a third joins.
-  Remove a node    forge cluster remove NODE      the node shuts down; delete its data directory
+  Remove a node    forge cluster remove NODE      it hands over its files and shuts down
   Replace a node   forge cluster replace NODE     removes a lost node and prints a join token
   Move leadership  forge cluster transfer NODE    a leader also does this when it shuts down
   Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost
@@ -48,11 +54,11 @@ pub enum Verb {
         #[arg(long, default_value = "15m")]
         ttl: String,
     },
-    /// Permanently remove a node
+    /// Permanently remove a node, once the others have copied its files
     Remove {
         /// Node ID, e.g. n2
         node: String,
-        /// Remove the node even if the cluster would lose quorum
+        /// Remove the node even if the cluster would lose quorum or files
         #[arg(long)]
         force_i_understand: bool,
     },
@@ -89,6 +95,7 @@ const MEMBERS: &[Column<Member>] = &[
     }),
     with_symbol(field!("STATE", state)),
     field!("LAG", lag),
+    column("FILES", |member| member.files.as_ref().map_or(NONE.into(), MemberFiles::progress)),
     field!("RTT (ms)", rtt_ms),
     column("DISK FREE", |member| member.disk_free.map_or(NONE.into(), bytes)),
     field!("VERSION", version),
@@ -100,13 +107,22 @@ const MEMBERS: &[Column<Member>] = &[
     wide(field!("ARCHIVED", archived_index)),
 ];
 
+const LOST: &[Column<LostBlob>] = &[
+    column("FILE", |blob| blob.name.clone().unwrap_or_else(|| "(unnamed)".into())),
+    column("SIZE", |blob| bytes(blob.bytes)),
+    field!("JOBS", jobs),
+    field!("DIGEST", digest),
+];
+
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Status { local } => status(session, local).await,
         Verb::Add { ttl } => invite(session, &ttl).await,
         Verb::Remove { node, force_i_understand } => {
             confirm(session.global.yes, &format!("Remove {node} from the cluster"))?;
-            session.print::<NodeRemoval>(removal(&node, force_i_understand), &[field!("removed", id)]).await
+            let removed = remove(session, &node, force_i_understand).await?;
+            output::object::<NodeRemoval>(session.global.output, &removed, &[field!("removed", id)]);
+            Ok(0)
         }
         Verb::Transfer { node } => {
             let request = Request::post("/v1/cluster/leader/transfer", &TransferRequest { node });
@@ -131,7 +147,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Replace { node } => {
             confirm(session.global.yes, &format!("Remove {node} and replace it"))?;
-            session.client.send(removal(&node, false)).await?;
+            remove(session, &node, false).await?;
             invite(session, "1h").await
         }
     }
@@ -161,12 +177,21 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         ));
     }
     output::list(format, &cluster, &cluster.members, MEMBERS);
+    for member in cluster.members.iter().filter(|_| format.is_table()) {
+        if let Some(problem) = member.files.as_ref().and_then(MemberFiles::problem) {
+            output::out(&format!("⚠ {} {problem}\n", member.id));
+        }
+    }
     if let Some(damage) = cluster.damage.as_ref().filter(|_| format.is_table()) {
         for [first, last] in &damage.events {
             output::out(&format!("⚠ events {first} to {last} are corrupt or missing on {}\n", cluster.node));
         }
         if damage.blobs > 0 {
-            output::out(&format!("⚠ {} lost; re-upload with `forge blob put`\n", counted(damage.blobs, "blob")));
+            output::out(&format!(
+                "\n✗ {} lost; upload an input again with `forge blob put`, or run the job again\n",
+                counted(damage.blobs, "file")
+            ));
+            output::list(format, &cluster, &damage.lost, LOST);
         }
     }
     Ok(0)
@@ -196,9 +221,52 @@ fn is_local_only(token: &Token) -> bool {
     })
 }
 
-fn removal(node: &str, force: bool) -> Request {
-    let force = force.then(|| "true".into());
-    Request::delete(path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force)]))
+/// Removes a node, and returns once it is safe to delete its data.
+async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeRemoval>, Failure> {
+    let url = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force.then(|| "true".into()))]);
+    let (client, mut progress) = (&session.client, Progress::new(session.global.output));
+    let look = async || {
+        client
+            .json::<Cluster>(Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster?consistency=local") })
+            .await
+    };
+    let removed = loop {
+        match client.json(Request::delete(&url)).await {
+            Err(forge_client::Error::Problem(problem)) if problem.more.get("syncing") == Some(&true.into()) => {
+                show_copying(&mut progress, &look().await?)
+            }
+            done => break done,
+        }
+    };
+    while removed.is_ok() && !force {
+        match look().await {
+            Ok(cluster) if cluster.members.iter().all(|member| member.id != node) => break,
+            Ok(cluster) => show_copying(&mut progress, &cluster),
+            // The only node that this client knows may be the one that has left.
+            Err(_) => {
+                output::warn(&format!(
+                    "could not confirm that {node} has handed over its files; keep its data until it has exited by itself"
+                ));
+                break;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    progress.clear();
+    Ok(removed?)
+}
+
+/// Shows the progress of the node that has the most left to copy.
+fn show_copying(progress: &mut Progress, cluster: &Cluster) {
+    let nodes = cluster.members.iter().filter_map(|member| Some((&member.id, member.files.as_ref()?)));
+    if let Some((id, files)) = nodes.filter(|(_, files)| files.missing > 0).max_by_key(|(_, files)| files.missing_bytes)
+    {
+        progress.show_line(
+            100 * (files.total - files.missing) / files.total,
+            id,
+            &format!("copying files: {}", files.progress()),
+        );
+    }
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
     }
     let named = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
     let mut inputs: BTreeSet<String> = named.clone().map(|input| input.digest.clone()).collect();
-    let mut files = "results and outputs".to_string();
+    let mut files = "results, outputs and the files that were submitted with them".to_string();
     if with_inputs {
         for input in named {
             inputs.extend(input_files::listed_in(session, input).await?);
@@ -91,14 +91,13 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
     for job in &jobs {
         delete(session, "jobs", &job.id).await?;
     }
-    if !with_inputs && !inputs.is_empty() {
-        output::hint(format, "the input files were kept; `forge blob list --unused` shows those that no job holds");
+    if !with_inputs {
         return Ok(0);
     }
     for digest in &inputs {
         match delete(session, "blobs", digest).await {
             Err(failure) if failure.exit == CONFLICT => output::hint(format, &format!("kept {digest}: a job holds it")),
-            // It was an output of one of the jobs, or a manifest lists a file that is already gone.
+            // It belonged to one of the jobs, or a manifest lists a file that is already gone.
             Err(failure) if failure.exit == NOT_FOUND => {}
             done => done?,
         }

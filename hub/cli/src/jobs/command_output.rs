@@ -51,6 +51,8 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     };
     let mut options: Vec<(&str, String)> = spec.each.iter().map(|each| ("each", axis(each))).collect();
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
+    options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));
+    options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));
     // The values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
     options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));

@@ -52,6 +52,10 @@ impl Resource {
             return Ok(text.into());
         }
         let (name, is_job) = (self.name, self.name == JOB.name);
+        // An unset shell variable would otherwise match everything.
+        if text.trim().is_empty() {
+            return Err(Failure::usage(format!("the {name}'s name or ID is empty")));
+        }
         if is_job && is_sweep(text) {
             let fix = format!("name one of the jobs in `forge jobs --sweep {text}`");
             return Err(Failure::usage(format!("{text} is a sweep, but this needs a single job")).with_fix(fix));

@@ -7,6 +7,7 @@ use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
 use forge_adapters::command;
 use forge_adapters::fields::{Kind, Type};
 use forge_api::file::InputFile;
+use forge_client::Keep;
 use forge_client::{Request, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
@@ -55,7 +56,7 @@ pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Resul
             let directory = tempfile::tempdir().map_err(failure)?;
             let path = directory.path().join("manifest.txt");
             write_manifest(&path, &files, &digests).map_err(failure)?;
-            spec[MANIFEST] = session.client.upload(&path).await?.0.to_string().into();
+            spec[MANIFEST] = session.client.upload(&path, Keep::WithJobs).await?.0.to_string().into();
         }
     }
     Ok(())
@@ -70,8 +71,9 @@ async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTree
     let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
     // The hub rejects concurrent uploads of the same contents.
     let distinct: BTreeMap<&Digest, &PathBuf> = digests.iter().map(|(file, digest)| (digest, file)).collect();
-    let put =
-        async |(digest, file): (&Digest, &PathBuf)| session.client.put_file(*digest, file, Default::default()).await;
+    let put = async |(digest, file): (&Digest, &PathBuf)| {
+        session.client.put_file(*digest, file, Keep::WithJobs, Default::default()).await
+    };
     futures::stream::iter(distinct).map(put).buffer_unordered(UPLOADS_MAX).try_collect::<Vec<u64>>().await?;
     Ok(digests)
 }
@@ -89,7 +91,7 @@ fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Di
 pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
     let bytes_max = match input.field.as_str() {
         MANIFEST => MANIFEST_BYTES_MAX,
-        field if TASK_MANIFESTS.contains(&field) => command::MANIFEST_BYTES_MAX,
+        field if TASK_MANIFESTS.contains(&field) => command::TREE_BYTES_MAX,
         _ => return Ok(Vec::new()),
     };
     if input.bytes.is_none_or(|bytes| bytes > bytes_max) {
@@ -97,8 +99,8 @@ pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<Strin
     }
     let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
     if TASK_MANIFESTS.contains(&input.field.as_str()) {
-        let files: Vec<command::InputFile> = forge_client::parse_json(&manifest)?;
-        return Ok(files.iter().filter(|file| file.bytes > 0).map(|file| file.digest.to_string()).collect());
+        let files = command::manifest::decode(&manifest).map_err(anyhow::Error::from)?;
+        return Ok(files.iter().filter_map(|file| Some(file.entry.stored()?.digest.to_string())).collect());
     }
     let text = String::from_utf8_lossy(&manifest);
     let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());

@@ -323,9 +323,9 @@ pub fn state_with_symbol(state: &str) -> String {
     let symbol = match state {
         "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
-        "failed" | "lost" | "stalled" | "revoked" | "removed" => "✗",
+        "failed" | "lost" | "stalled" | "degraded" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" => "–",
-        "lagging" | "repairing" | "leaderless" | "draining" => "⚠",
+        "lagging" | "syncing" | "repairing" | "leaderless" | "draining" => "⚠",
         _ => "◌",
     };
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }

@@ -5,6 +5,7 @@ mod complaints;
 mod consent;
 mod daemon;
 mod deletion;
+mod files;
 mod fleet;
 mod pruning;
 mod run;

@@ -4,7 +4,7 @@ use super::*;
 use std::fs;
 
 /// Runs `forge` with `line`, followed by a shell script if there is one, in the folder `project`.
-fn forge(home: &Home, line: &str, script: &str) -> Output {
+pub fn forge(home: &Home, line: &str, script: &str) -> Output {
     let mut words: Vec<&str> = line.split(' ').collect();
     words.extend(if script.is_empty() { vec![] } else { vec!["--", "sh", "-c", script] });
     let stdin = fs::File::open(home.path("stdin")).map_or(Stdio::null(), Stdio::from);
@@ -18,7 +18,7 @@ fn forge(home: &Home, line: &str, script: &str) -> Output {
     }
 }
 
-fn start(files: &[(&str, &str)]) -> (Home, Running) {
+pub fn start(files: &[(&str, &str)]) -> (Home, Running) {
     let home = Home::new();
     fs::create_dir(home.path("project")).expect("a folder");
     for (name, contents) in files {

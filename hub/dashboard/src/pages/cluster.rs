@@ -9,17 +9,20 @@ use crate::security::PageResult;
 use crate::session::Session;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Member, MemberRole, MemberState};
+use forge_api::cluster::{Damage, MemberFiles};
+use forge_api::readable;
 use forge_api::readable::{bytes, counted, grouped};
 use forge_api::requests::{InviteRequest, TransferRequest};
 use forge_event::Scope;
 use maud::{Markup, html};
 
-const COLUMNS: [(&str, &str); 8] = [
+const COLUMNS: [(&str, &str); 9] = [
     ("Node", ""),
     ("State", ""),
     ("Role", ""),
     ("Address", "hide-sm"),
     ("Lag", "num"),
+    ("Files", "num"),
     ("RTT", "num hide-sm"),
     ("Free disk", "num hide-sm"),
     ("Version", "hide-md"),
@@ -62,11 +65,37 @@ pub async fn show(session: Session) -> PageResult {
                 p class="muted" { "A single node has no redundancy. Run three nodes to tolerate the loss of one." }
             }
             (table(&columns, cluster.members.iter().map(|member| row(&session, member, has_actions))))
+            @for member in &cluster.members {
+                @if let Some(problem) = member.files.as_ref().and_then(MemberFiles::problem) {
+                    p { "Node " (member.id) " " (problem) "." }
+                }
+            }
         }
+        @if let Some(damage) = cluster.damage.as_ref().filter(|damage| damage.blobs > 0) { (lost_files(damage)) }
         (latency::section(&session).await?)
     };
     let command = "forge cluster status";
     Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: true, main }))
+}
+
+fn lost_files(damage: &Damage) -> Markup {
+    let rows = damage.lost.iter().map(|blob| {
+        html! {
+            tr {
+                th scope="row" { (blob.name.as_deref().unwrap_or("Unnamed")) }
+                td { @for job in &blob.jobs { (link(&format!("/jobs/{job}"), job)) " " } }
+                td class="id muted hide-sm" title=(blob.digest) { (readable::digest(&blob.digest).unwrap_or_default()) }
+                td class="num" { (bytes(blob.bytes)) }
+            }
+        }
+    });
+    html! {
+        section #lost {
+            h2 { "Lost files" }
+            p { "No node has an intact copy of " (counted(damage.blobs, "file")) ". Upload an input again, or run the job again." }
+            (table(&[("File", ""), ("Jobs", ""), ("Digest", "hide-sm"), ("Size", "num")], rows))
+        }
+    }
 }
 
 fn event_links() -> Markup {
@@ -85,6 +114,7 @@ fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
             td { (label(member.role.name())) @if is_follower && !member.voter { small { "non-voter" } } }
             td class="id muted hide-sm" { (member.addr) }
             td class="num" title="Raft log entries behind the leader" { (member.lag.map_or(MISSING.into(), grouped)) }
+            td class="num" { (member.files.as_ref().map_or(MISSING.into(), MemberFiles::progress)) }
             td class="num hide-sm" { (member.rtt_ms.map_or(MISSING.into(), |ms| format!("{ms:.1} ms"))) }
             td class="num hide-sm" { (member.disk_free.map_or(MISSING.into(), bytes)) }
             td class="muted hide-md" { (member.version.as_deref().unwrap_or(MISSING)) }

@@ -8,15 +8,21 @@ use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect, Response};
+use forge_api::blob::IMPLICIT_HEADER;
 use forge_api::file::{InputFile, content_disposition};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
+use forge_api::readable::grouped;
+use forge_api::text;
+use forge_api::tree::{FileEntry, FileType, InputTree};
 use forge_event::ProjectId;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-/// Further input files start collapsed.
+/// Further files start collapsed.
 const OPEN_INPUTS_MAX: usize = 10;
+/// Maximum number of files of a tree that a page lists.
+const LISTED_MAX: usize = 500;
 
 /// Downloads a job's result document unchanged.
 pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
@@ -57,9 +63,10 @@ pub async fn blob(
     Ok(response)
 }
 
-/// Uploads a blob to the current project and responds with its digest.
+/// Uploads an input for a new job, and responds with its digest.
 pub async fn upload(session: Session, headers: HeaderMap, body: Body) -> PageResult {
     let mut forwarded = HeaderMap::new();
+    forwarded.insert(IMPLICIT_HEADER, HeaderValue::from_static("1"));
     for name in [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::CONTENT_DISPOSITION] {
         forwarded.extend(headers.get(&name).map(|value| (name.clone(), value.clone())));
     }
@@ -76,8 +83,47 @@ pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
     html! { a href=(url) download { (name) } " " span class="muted" { (bytes(size)) } }
 }
 
-/// Renders the section that lists a job's input files, if it has any.
-pub fn inputs(job: &Job) -> Markup {
+/// Downloads a file of a job's input tree.
+pub async fn input(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
+    let escaped = form_urlencoded::byte_serialize(params.name.as_bytes()).collect::<String>().replace('+', "%20");
+    Ok(session.api.get_raw(&format!("/v1/jobs/{id}/inputs/{escaped}")).await?)
+}
+
+/// Renders the first entries of a tree that has `count` of them. `url` returns where a file is downloaded.
+pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: impl Fn(&str) -> String) -> Markup {
+    let clean = |written: &str| text::clean(written, usize::MAX);
+    let item = |entry: &FileEntry| match entry.r#type {
+        FileType::File => download_link(&url(&entry.path), &clean(&entry.path), entry.bytes),
+        FileType::Folder => html! { (clean(&entry.path)) "/ " span class="muted" { "empty" } },
+        FileType::Link => {
+            html! { (clean(&entry.path)) span class="muted" { " → " (clean(entry.target.as_deref().unwrap_or_default())) } }
+        }
+    };
+    let entries: Vec<&FileEntry> = entries.take(LISTED_MAX).collect();
+    let list = |entries: &[&FileEntry]| html! { ul class="files" { @for entry in entries { li title=[&entry.digest] { (item(entry)) } } } };
+    let ((first, rest), unlisted) =
+        (entries.split_at(entries.len().min(OPEN_INPUTS_MAX)), count - entries.len() as u64);
+    html! {
+        (list(first))
+        @if !rest.is_empty() {
+            details {
+                summary { (grouped(count - first.len() as u64)) " more" }
+                (list(rest))
+                @if unlisted > 0 { p class="muted" { (grouped(unlisted)) " are not listed." } }
+            }
+        }
+    }
+}
+
+/// Renders the section that lists a job's input files, if it has any. The files of a manifest take its place.
+pub async fn inputs(session: &Session, job: &Job) -> Markup {
+    let is_manifest = |input: &InputFile| job.tasks.is_some() && matches!(&*input.field, "inputs" | "modules");
+    let listed: Option<InputTree> = match job.inputs.iter().any(is_manifest) {
+        true => session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok(),
+        false => None,
+    };
+    let inputs = Vec::from_iter(job.inputs.iter().filter(|input| listed.is_none() || !is_manifest(input)).cloned());
+    let file_url = |path: &str| with_query(&format!("/jobs/{}/input", job.id), [("name", path)]);
     let add = |list: Properties, input: &InputFile| {
         let url = url(job, &input.digest, input.name.as_deref().unwrap_or_default());
         let deleted = || html! { (input.display_name()) " " span class="muted" { "deleted" } };
@@ -86,12 +132,13 @@ pub fn inputs(job: &Job) -> Markup {
             input.bytes.map_or_else(deleted, |size| download_link(&url, &input.display_name(), size)),
         )
     };
-    let (first, rest) = job.inputs.split_at(job.inputs.len().min(OPEN_INPUTS_MAX));
+    let (first, rest) = inputs.split_at(inputs.len().min(OPEN_INPUTS_MAX));
     html! {
-        @if !first.is_empty() {
+        @if !job.inputs.is_empty() {
             section #inputs {
                 h2 { "Input files" }
-                (first.iter().fold(Properties::new(), add))
+                @if let Some(listed) = &listed { (tree(listed.files.iter(), listed.count, file_url)) }
+                @if !first.is_empty() { (first.iter().fold(Properties::new(), add)) }
                 @if !rest.is_empty() {
                     details { summary { (rest.len()) " more" } (rest.iter().fold(Properties::new(), add)) }
                 }

@@ -56,6 +56,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
     let dependencies = dependencies::section(&session, &job).await?;
+    let inputs = super::files::inputs(&session, &job).await;
     let command = Command::load(&session, &job).await;
     // A command's result is the table of its tasks.
     let (result, tasks) = match &command {
@@ -110,7 +111,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
             }
             div {
                 (result.sidebar)
-                (super::files::inputs(&job))
+                (inputs)
                 (parameters(&job, &request, command.as_ref()))
                 @if let Some(resources) = job.shard_resources { (shard_resources(&job, resources)) }
                 (usage(&session, &job, &request))

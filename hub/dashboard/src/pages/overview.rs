@@ -188,6 +188,7 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         let (title, what) = match member.state {
             MemberState::Lost => ("Node lost", "is not responding"),
             MemberState::Stalled => ("Node stalled", "is not storing log entries"),
+            MemberState::Degraded => ("Node degraded", "cannot store or read files"),
             MemberState::Repairing => ("Node rolled back", "does not vote until it has caught up"),
             _ => continue,
         };
@@ -203,9 +204,11 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         }
     }
     if let Some(damage) = &cluster.damage {
-        let (ranges, blobs) = (counted(damage.events.len() as u64, "log range"), counted(damage.blobs, "blob"));
-        let detail = format!("Node {} cannot read {ranges} and {blobs}, and is looking for replicas.", cluster.node);
-        issues.push(issue("error", "Damaged files", detail, "/cluster"));
+        let ranges = counted(damage.events.len() as u64, "log range");
+        let detail = format!("Node {} cannot read {ranges}, and is looking for replicas.", cluster.node);
+        issues.extend((!damage.events.is_empty()).then(|| issue("error", "Damaged log", detail, "/cluster")));
+        let detail = format!("No node has an intact copy of {}.", counted(damage.blobs, "file"));
+        issues.extend((damage.blobs > 0).then(|| issue("error", "Lost files", detail, "/cluster#lost")));
     }
     issues
 }

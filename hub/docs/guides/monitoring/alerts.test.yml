@@ -128,6 +128,20 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 200m
         exp_samples: [{ labels: '{alertname="ForgeDiskFull"}', value: 1 }]
+  - name: one node is stuck copying files, another makes progress, and two files are lost
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_blobs_missing{instance="n1"}', values: 0x4 20x80 }
+      - { series: 'forge_blobs_missing{instance="n2"}', values: 9000-10x84 }
+      - { series: 'forge_blobs_lost{instance="n1"}', values: 0x4 2x80 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="ForgeFilesAtRisk"}', value: 1 }
+          - { labels: '{alertname="ForgeFilesLost"}', value: 1 }
   - name: no connected agent matches the queued shards
     interval: 30s
     input_series:

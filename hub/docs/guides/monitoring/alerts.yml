@@ -88,6 +88,22 @@ groups:
             Free up or add disk space. The node rejects writes below 64 MiB.
             If blobs are filling the disk, cap them with `forge project quota` or move them to an object store.
 
+      - alert: ForgeFilesAtRisk
+        expr: forge_files_degraded > 0 or (forge_blobs_missing > 0 and delta(forge_blobs_missing[5m]) >= 0)
+        for: 15m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} cannot store or read files, or is not catching up with them."
+          action: "`forge cluster status` shows the cause. Repair the disk, or start the nodes that are down."
+
+      - alert: ForgeFilesLost
+        expr: max by (job) (forge_blobs_lost) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "No node has an intact copy of {{ $value }} files."
+          action: "`forge cluster status` lists them with their jobs. Upload inputs again, and run the jobs again."
+
       - alert: ForgeQueueStuck
         expr: >-
           max by (job) (sum without (reason) (forge_queue_shards{reason!~"paused|next-in-line|waiting-for-credits"})) > 0

@@ -59,6 +59,13 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ),
         ("replace_key", AgentToHub::ReplaceKey { agent: AgentId(37), signature: [[1; 32], [2; 32]] }),
         ("log", AgentToHub::Log(LogPart { offset: 300, bytes: b"xyz".to_vec(), written: 303 })),
+        (
+            "cached",
+            AgentToHub::Cached(forge_protocol::CachedBlobs {
+                write_query: "op=task".into(),
+                blobs: vec![(lease().job, Digest([7; 32]))],
+            }),
+        ),
     ]
 }
 
@@ -106,6 +113,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
         ("read_log", HubToAgent::ReadLog(LogRequest { lease: lease(), stream: Stream::Stderr, offset: 200 })),
+        ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
     ]
 }
 

@@ -26,7 +26,7 @@ impl Peers {
         let handover = async {
             loop {
                 let status = log.status();
-                let members: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+                let members = self.eligible(&status);
                 let is_running = |node| members.contains(&node) && !self.statuses.is_stopped(node);
                 let Some(next) = voters::handover_target(&status, is_running) else { return };
                 if status.role.leads().is_some() {
@@ -115,8 +115,7 @@ impl Peers {
     pub(super) fn member_statuses_as_leader(&self) -> Option<Vec<MemberStatus>> {
         let status = self.hub.log().status();
         status.role.leads()?;
-        let members = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
-        let reserve = voters::reserve(&status, &members);
+        let reserve = voters::reserve(&status, &self.eligible(&status));
         let statuses = status.members.iter().map(|m| MemberStatus {
             node: m.node,
             in_reserve: reserve.contains(&m.node),

@@ -17,12 +17,17 @@ pub use request::{
 pub use serve::serve;
 pub use statuses::PeerStatuses;
 
+use crate::handle::BlobHealth;
+use crate::handle::retired::Condition;
 use crate::handle::{COMMAND_TIMEOUT, CommandResult, Hub};
 use bytes::Bytes;
+use forge_event::NodeId;
+use forge_log::Status;
 use forge_log::files::{Files, RealFiles};
 use forge_network::{FrameSender, Transport};
 use forge_projections::Command;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,6 +60,23 @@ impl Peers {
         &self.statuses
     }
 
+    /// Returns what a node has last reported about its files, unless it has been silent since.
+    pub fn blob_health(&self, node: NodeId) -> Option<BlobHealth> {
+        if node == self.hub.node() {
+            Some(self.hub.blob_health())
+        } else {
+            self.statuses.of(node).map(|seen| seen.info.blobs)
+        }
+    }
+
+    /// Returns the members that may vote: those that do, and those that have copied all files.
+    pub(super) fn eligible(&self, status: &Status) -> BTreeSet<NodeId> {
+        let mut members: BTreeSet<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
+        let votes = |node| status.members.iter().any(|member| member.node == node && member.voter);
+        members.retain(|node| votes(*node) || self.blob_health(*node).is_some_and(|health| health.is_synced()));
+        members
+    }
+
     /// Returns this node's version, condition and wall-clock time.
     pub fn node_info(&self) -> NodeInfo {
         let status = self.hub.log().status();
@@ -62,6 +84,11 @@ impl Peers {
             run: self.run,
             is_repairing: status.repairing,
             is_storage_degraded: status.storage_degraded,
+            blobs: self.hub.blob_health(),
+            damaged_records: match self.hub.retired().condition() {
+                Condition::Intact => None,
+                Condition::Damaged(damage) | Condition::Unrepaired(damage) => Some(damage),
+            },
             version: env!("CARGO_PKG_VERSION").into(),
             disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
             wall: self.hub.clock().now(),

@@ -2,6 +2,7 @@
 
 use super::{Announcement, Peers, REQUEST, RunId, Verdict};
 use crate::clock::Clock;
+use crate::handle::BlobHealth;
 use bytes::Bytes;
 use forge_api::running::AttemptProgress;
 use forge_event::{AgentId, LeaseId, NodeId, Timestamp};
@@ -73,6 +74,9 @@ pub struct NodeInfo {
     pub is_repairing: bool,
     /// Whether its disk is too full to store entries.
     pub is_storage_degraded: bool,
+    pub blobs: BlobHealth,
+    /// What is wrong with its `jobs.redb`.
+    pub damaged_records: Option<String>,
     /// Version of the binary.
     pub version: String,
     /// Free space on the log's disk, or `None` if the node has no disk.

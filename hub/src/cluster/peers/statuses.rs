@@ -7,6 +7,7 @@ use forge_event::{NodeId, Term};
 use forge_projections::World;
 use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -80,37 +81,40 @@ impl PeerStatuses {
     pub(super) fn mark_verified(&self, node: NodeId, run: RunId, term: Term) {
         self.state().verified.insert(node, (run, term));
     }
-
-    fn update(&self, statuses: Vec<(NodeId, NodeStatus)>, nodes: &[NodeId]) {
-        let mut state = self.state();
-        state.nodes.retain(|node, _| nodes.contains(node));
-        state.nodes.extend(statuses);
-    }
 }
 
 impl Peers {
-    /// Polls the other nodes and the leader. Never returns.
+    /// Polls the status of the other nodes. Never returns.
+    pub async fn poll_nodes(&self) {
+        loop {
+            self.refresh().await;
+            // A promotion or a removal may be waiting for the next report.
+            let status = self.hub.log().status();
+            let is_complete = |node| self.blob_health(node).is_some_and(|health| health.is_complete(&status));
+            let is_steady = status.members.len() > 1 && status.members.iter().all(|member| is_complete(member.node));
+            sleep(if is_steady { POLL_INTERVAL } else { POLL_INTERVAL / 5 }).await;
+        }
+    }
+
+    /// Asks the other nodes for their status now, and records each response as it arrives.
+    pub async fn refresh(&self) {
+        let Peers { hub, transport, statuses, .. } = self;
+        let mut nodes: BTreeSet<NodeId> = hub.read(|w| w.cluster.members().map(|(node, _)| node).collect());
+        nodes.extend(hub.log().status().members.iter().map(|member| member.node));
+        nodes.remove(&hub.node());
+        statuses.state().nodes.retain(|node, _| nodes.contains(node));
+        let requests = nodes.into_iter().map(async |node| {
+            if let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, request_node_info(transport, hub.clock(), node)).await {
+                statuses.state().nodes.insert(node, status);
+            }
+        });
+        join_all(requests).await;
+    }
+
+    /// Polls the leader, and the progress on the other nodes. Never returns.
     pub async fn poll(self) {
         self.statuses.state().since = Some(Instant::now());
-        tokio::join!(
-            poll_nodes(&self),
-            poll_members(&self),
-            poll_progress(&self),
-            poll_leader(&self.hub, &self.statuses)
-        );
-    }
-}
-
-async fn poll_nodes(Peers { hub, transport, statuses, .. }: &Peers) {
-    loop {
-        let nodes: Vec<NodeId> = hub.read(|w| w.cluster.members().map(|(node, _)| node).collect());
-        let others = nodes.iter().filter(|node| **node != hub.node());
-        let requests = others.map(async |node| {
-            let status = timeout(RESPONSE_TIMEOUT, request_node_info(transport, hub.clock(), *node)).await;
-            Some((*node, status.ok()?.ok()?))
-        });
-        statuses.update(join_all(requests).await.into_iter().flatten().collect(), &nodes);
-        sleep(POLL_INTERVAL).await;
+        tokio::join!(poll_members(&self), poll_progress(&self), poll_leader(&self.hub, &self.statuses));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The projection of retired jobs and of the rows of finished tasks: a redb database that every node builds from the log.
+//! The projection of retired jobs and of the rows and blobs of tasks: a redb database that every node builds from the log.
 //!
 //! The fold only queues changes, and a thread writes them once a second, so the log never waits for this disk. Readers
 //! see queued changes too.
@@ -6,14 +6,17 @@
 //! The projection records its position in the log, and skips batches that it already has. It may therefore be ahead of
 //! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
 
+mod damage;
 mod reader;
 mod tables;
 #[cfg(test)]
 mod tests;
 
+pub use damage::Condition;
 pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
 
 use forge_event::{Abandonment, Digest, Head, JobId};
+use forge_projections::TaskBlob;
 use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskRow, World};
 use redb::backends::InMemoryBackend;
 use redb::{Database, DatabaseError, StorageError};
@@ -58,11 +61,13 @@ struct Queue {
     changes: VecDeque<(u64, RetiredChange)>,
     /// The sum of [`row_bytes`] over `changes`.
     row_bytes: usize,
+    /// The changes up to this event are only in the database.
+    dropped_upto: u64,
 }
 
 impl Queue {
     fn at(position: Position) -> Queue {
-        Queue { position, ..Queue::default() }
+        Queue { position, dropped_upto: position.head.events, ..Queue::default() }
     }
 
     fn push(&mut self, events: u64, change: RetiredChange) {
@@ -70,8 +75,17 @@ impl Queue {
         self.changes.push_back((events, change));
     }
 
+    /// Accounts for a database that has been replaced with one at `position`.
+    fn advance(&mut self, position: Position) {
+        self.drop_upto(position.head.events);
+        if position.head.events > self.position.head.events {
+            self.position = position;
+        }
+    }
+
     /// Drops the changes of the batches up to event `events`.
     fn drop_upto(&mut self, events: u64) {
+        self.dropped_upto = events;
         let count = self.changes.partition_point(|(last, _)| *last <= events);
         self.row_bytes -= self.changes.drain(..count).map(|(_, change)| row_bytes(&change)).sum::<usize>();
     }
@@ -97,6 +111,7 @@ struct Shared {
     /// Held during a write, so that the stored position never goes back.
     writing: Mutex<()>,
     queue: Mutex<Queue>,
+    alarm: damage::Alarm,
 }
 
 /// A node's retired jobs. Cheap to clone. The default is an empty projection in memory.
@@ -140,7 +155,10 @@ impl RetiredJobs {
     /// # Errors
     /// `ResourceBusy` if another process has it open, or any other I/O error.
     pub fn open(dir: &Path) -> io::Result<RetiredJobs> {
-        let path = dir.join(FILE);
+        RetiredJobs::open_file(dir.join(FILE))
+    }
+
+    fn open_file(path: PathBuf) -> io::Result<RetiredJobs> {
         let open = || {
             let database = builder().create(&path).map_err(|error| open_error(&path, error))?;
             Ok((tables::prepare(&database)?, database))
@@ -154,12 +172,13 @@ impl RetiredJobs {
             }
             opened => opened?,
         };
-        forge_log::files::sync_folder(dir)?;
+        path.parent().map_or(Ok(()), forge_log::files::sync_folder)?;
         let shared = Arc::new(Shared {
             path: Some(path),
             database: Mutex::new(Some(Arc::new(database))),
-            writing: Mutex::default(),
+
             queue: Mutex::new(Queue::at(position)),
+            ..Shared::default()
         });
         let weak = Arc::downgrade(&shared);
         std::thread::Builder::new().name("forge-retired".into()).spawn(move || write_regularly(&weak))?;
@@ -176,8 +195,9 @@ impl RetiredJobs {
         Ok(RetiredJobs(Arc::new(Shared {
             path: self.0.path.clone(),
             database: Mutex::new(database),
-            writing: Mutex::default(),
+
             queue: Mutex::new(Queue::at(position)),
+            ..Shared::default()
         })))
     }
 
@@ -203,16 +223,54 @@ impl RetiredJobs {
         let concerns = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::RemoveJob(job) => *job == id,
-            RetiredChange::AddRows(_) | RetiredChange::ReuseRows { .. } => false,
+            RetiredChange::AddRows(_) | RetiredChange::AddBlob(_) | RetiredChange::ReuseRows { .. } => false,
         };
         // A change leaves the queue only after it is in the database, so this order misses none.
         let queued: Vec<_> =
             lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
-        let stored = guarded(|| Reader::new(&*self.database()?)?.get(id))?;
+        let stored = self.watched(|| self.reader()?.get(id))?;
         Ok(queued.into_iter().fold(stored, |_, change| match change {
             RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
             _ => None,
         }))
+    }
+
+    fn reader(&self) -> io::Result<Reader> {
+        Reader::new(&*self.database()?, self.0.alarm.clone())
+    }
+
+    /// Returns a record of a task's blob that `is_wanted`. This is a point lookup that never waits for a write.
+    ///
+    /// # Errors
+    /// See [`RetiredJobs`].
+    pub fn find_blob(
+        &self,
+        digest: &Digest,
+        mut is_wanted: impl FnMut(&TaskBlob) -> bool,
+    ) -> io::Result<Option<TaskBlob>> {
+        let queued = |(_, change): &(u64, RetiredChange)| match change {
+            RetiredChange::AddBlob(blob) if blob.digest == *digest => Some(*blob),
+            _ => None,
+        };
+        let queued: Vec<TaskBlob> = lock(&self.0.queue).changes.iter().filter_map(queued).collect();
+        if let found @ Some(_) = queued.into_iter().find(&mut is_wanted) {
+            return Ok(found);
+        }
+        self.watched(|| {
+            self.reader()?.blobs(digest)?.find(|blob| blob.as_ref().map_or(true, &mut is_wanted)).transpose()
+        })
+    }
+
+    /// Calls `visit` with every intact record of a task's blob, in the order of their digests.
+    ///
+    /// # Errors
+    /// As for [`RetiredJobs::scan`].
+    pub fn visit_blobs(&self, visit: impl FnMut(TaskBlob) -> io::Result<()>) -> io::Result<()> {
+        let mut skip = |error| {
+            self.0.alarm.note(&error);
+            Ok(())
+        };
+        self.scan(|reader| tables::dump::blobs(&reader.transaction, &mut skip, visit))
     }
 
     /// Puts those of the jobs `ids` that have retired from `world` back into it. See [`World::reinstate`].
@@ -240,7 +298,7 @@ impl RetiredJobs {
         if self.queued_count() > 0 {
             self.write(false)?;
         }
-        guarded(|| query(&Reader::new(&*self.database()?)?))
+        self.watched(|| query(&self.reader()?))
     }
 
     /// Returns the number of events that the projection includes.
@@ -296,7 +354,7 @@ impl RetiredJobs {
     /// As for [`RetiredJobs::record`].
     pub(super) fn adopt(&self, world: &World) -> io::Result<()> {
         let own = lock(&self.0.queue).position.head;
-        let is_irrelevant = !world.jobs.has_records_on_disk() && own.events < world.head.events;
+        let is_irrelevant = !world.has_records_on_disk() && own.events < world.head.events;
         // A state that was loaded has no changes, so this only checks or advances the position.
         self.record(if is_irrelevant { own } else { world.head }, world)
     }
@@ -338,7 +396,7 @@ impl RetiredJobs {
 
     /// Runs a write transaction. After a failure, the file is closed so that the next access reopens it.
     fn change<T>(&self, write: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
-        guarded(|| write(&*self.database()?)).inspect_err(|_| self.release())
+        self.watched(|| write(&*self.database()?)).inspect_err(|_| self.release())
     }
 
     fn release(&self) {
@@ -362,18 +420,16 @@ impl RetiredJobs {
     /// Writes a dump that includes at least the events up to `head`.
     pub(super) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
         self.sync(head)?;
-        guarded(|| tables::export(&*self.database()?, out))
+        let mut on_damage =
+            |error| if matches!(self.condition(), Condition::Unrepaired(_)) { Ok(()) } else { Err(error) };
+        self.watched(|| tables::dump::export(&*self.database()?, out, &mut on_damage))
     }
 
     /// Replaces the contents with a dump, unless they are at least as new.
-    pub(super) fn import(&self, dump: &mut dyn Read) -> io::Result<()> {
+    pub(crate) fn import(&self, dump: &mut dyn Read) -> io::Result<()> {
         let _writing = lock(&self.0.writing);
-        let position = self.change(|database| tables::import(database, dump))?;
-        let mut queue = lock(&self.0.queue);
-        queue.drop_upto(position.head.events);
-        if position.head.events > queue.position.head.events {
-            queue.position = position;
-        }
+        let position = self.change(|database| tables::dump::import(database, dump))?;
+        lock(&self.0.queue).advance(position);
         Ok(())
     }
 }
@@ -385,6 +441,9 @@ fn write_regularly(shared: &Weak<Shared>) {
     loop {
         std::thread::sleep(WRITE_INTERVAL);
         let Some(jobs) = shared.upgrade().map(RetiredJobs) else { return };
+        if matches!(jobs.condition(), Condition::Damaged(_)) {
+            continue;
+        }
         for _ in 0..PURGES_MAX {
             match jobs.purge().inspect_err(|error| error!(%error, "failed to purge the rows of deleted jobs")) {
                 Ok(true) => std::thread::sleep(PURGE_PAUSE),

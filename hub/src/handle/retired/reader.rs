@@ -1,11 +1,15 @@
 //! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
 //! number of index entries, and the rows that a retry has replaced.
 
+use super::damage::Alarm;
+use super::tables::BLOBS;
 use super::tables::{
     BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SWEEP, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure,
 };
 use super::tables::{BY_SEQUENCE, ROWS, SOURCES, listed_row, sources_of};
+use forge_event::Digest;
 use forge_event::{Credits, JobId, ProjectId, ShardIndex, Timestamp};
+use forge_projections::TaskBlob;
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredJob, TaskRow, World};
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
@@ -44,18 +48,26 @@ pub struct Totals {
 /// A consistent view of the projection. It may be ahead of any given state. All methods block, and fail if the database
 /// is corrupt or cannot be read.
 pub struct Reader {
-    transaction: ReadTransaction,
+    pub(super) transaction: ReadTransaction,
     jobs: ReadOnlyTable<u64, &'static [u8]>,
+    alarm: Alarm,
 }
 
 impl Reader {
-    pub(super) fn new(database: &Database) -> io::Result<Reader> {
+    pub(super) fn new(database: &Database, alarm: Alarm) -> io::Result<Reader> {
         let transaction = database.begin_read().map_err(failure)?;
-        Ok(Reader { jobs: transaction.open_table(JOBS).map_err(failure)?, transaction })
+        Ok(Reader { jobs: transaction.open_table(JOBS).map_err(failure)?, transaction, alarm })
     }
 
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
+    }
+
+    /// Returns the records of a blob that tasks have uploaded, newest job first. Some of the jobs may have been deleted.
+    pub fn blobs(&self, digest: &Digest) -> io::Result<impl Iterator<Item = io::Result<TaskBlob>> + use<>> {
+        let table = self.transaction.open_table(BLOBS).map_err(failure)?;
+        let entries = table.range((digest.0, 0)..=(digest.0, u64::MAX)).map_err(failure)?;
+        Ok(entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value())))
     }
 
     /// Returns the jobs whose rows a job has, oldest first: those that it reuses, and itself once it has added one.
@@ -76,7 +88,7 @@ impl Reader {
         for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !tasks.is_empty()) {
             let entries = table.range((source, tasks.start)..(source, tasks.end)).map_err(failure)?;
             let rows = entries.map(|entry| decode::<TaskRow>(entry.map_err(failure)?.1.value()));
-            let rows = rows.filter(move |row| belongs_to(job, row));
+            let rows = rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row));
             let rows: Rows = if descending { Box::new(rows.rev()) } else { Box::new(rows) };
             sources.push(rows.peekable());
         }
@@ -102,7 +114,7 @@ impl Reader {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
         });
-        let rows = rows.filter(move |row| belongs_to(job, row));
+        let rows = rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row));
         Ok(if descending { Box::new(rows.rev()) } else { Box::new(rows) })
     }
 

@@ -5,6 +5,7 @@ use super::blobs::digest_in;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::backup::BackupSource;
+use crate::storage::blobs::Owner;
 use crate::storage::blobs::{BlobDir, BlobError};
 use axum::body::Body;
 use axum::extract::Path;
@@ -55,13 +56,14 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
 
 /// Downloads a blob of any project, or an archive segment, that a backup lists.
 #[utoipa::path(get, path = "/v1/backup/objects/{digest}", operation_id = "getBackupObject", tag = "cluster",
-    params(("digest" = String, Path), ("Range" = Option<String>, Header)),
+    params(("digest" = String, Path), ("Range" = Option<String>, Header), ("consistency" = Option<String>, Query, description = "As for the backup")),
     responses((status = 200, description = "The object's contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 416, description = "The range is outside the object")),
     security(("key" = ["cluster:admin"])))]
 pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
+    request.wait_for_consistency().await?;
     let (bytes, segment) = find(&request, digest).await?;
     let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
         Some(None) => return Ok(response::range_not_satisfiable(bytes)),
@@ -87,7 +89,10 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 /// Returns an object's size, and its file if it is a segment.
 async fn find(request: &ApiRequest, digest: Digest) -> Result<(u64, Option<File>), ApiError> {
     let (source, hub) = (source(request)?, request.hub());
-    if let Some(bytes) = hub.read(|world| world.tenants.blobs().bytes_of(&digest)) {
+    if let Some(bytes) = Owner::Cluster
+        .bytes_of(hub, &digest)
+        .or_else(|error| if hub.retired().is_damaged() { Ok(None) } else { Err(blob_error(error.into())) })?
+    {
         return Ok((bytes, None));
     }
     if let Some((name, bytes)) = hub.log().segment_file(&digest)

@@ -3,7 +3,6 @@
 use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiResult};
-use crate::storage::blobs::LEASE_ENDED;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -19,7 +18,7 @@ use std::time::Duration;
 
 /// RFC 9530 digests of the response body and of the whole blob.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
-const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
+pub const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
 /// Set to `1` by clients that accept a redirect to the object store.
 const DIRECT: HeaderName = HeaderName::from_static("forge-direct");
 /// Lifetime of a redirect URL. Kept short because it outlives a revoked API key or an ended lease.
@@ -30,15 +29,15 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
 /// `Content-Disposition` and `Content-Type` have the file's name and media type, if it has them.
 #[utoipa::path(get, path = "/v1/blobs/{digest}", operation_id = "getBlob", tag = "blobs",
     params(("digest" = String, Path), ("Range" = Option<String>, Header), ("Forge-Direct" = Option<String>, Header)),
-    responses((status = 200, description = "The blob's contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The blob's contents", content(("application/octet-stream"), ("*/*"))),
+        (status = 206, description = "The requested range", content(("application/octet-stream"), ("*/*"))),
         (status = 304, description = "Not modified"),
         (status = 416, description = "The range is outside the blob"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`")),
     security(("key" = ["blobs"])))]
 pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
-    let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest).await? else {
+    let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
         if request.method != Method::HEAD {
             return Err(Problem::not_found(format!("blob {digest}")).into());
         }
@@ -75,12 +74,15 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     }
     let is_head = request.method == Method::HEAD;
     let body = if is_head {
-        request.blobs.check_readable(digest).await.map_err(blob_error)?;
+        // An agent only wants the size. It learns of a loss from the download, whose response can say so.
+        if request.lease().is_none() {
+            request.blobs.check_readable(digest).await.map_err(blob_error)?;
+        }
         Body::empty()
     } else {
         let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
-        let ended = || io::Error::new(io::ErrorKind::PermissionDenied, LEASE_ENDED);
-        Body::from_stream(chunks.map(move |chunk| if request.lease_has_ended() { Err(ended()) } else { chunk }))
+        let ended = || io::Error::from(io::ErrorKind::PermissionDenied);
+        Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(ended()) } else { chunk }))
     };
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let mut response = response::with_type(status, "application/octet-stream", body);
@@ -106,7 +108,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
 
 /// Returns the hashes with which ranges of a blob can be verified.
 ///
-/// The body has 32 bytes for each block of 4 MiB: the BLAKE3 chaining value of its subtree. It is empty for a blob of
+/// The body has 32 bytes for each block of 256 KiB: the BLAKE3 chaining value of its subtree. It is empty for a blob of
 /// at most one block, which is verified by its digest.
 #[utoipa::path(get, path = "/v1/blobs/{digest}/blocks", operation_id = "getBlobBlockHashes", tag = "blobs",
     params(("digest" = String, Path)),
@@ -117,24 +119,23 @@ pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> A
     if request.grant.as_ref().is_some_and(|grant| !grant.operation.allows("GET") || grant.range.is_some()) {
         return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
     }
-    let blob = request.blob(&digest).await?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
+    let blob = request.blob(&digest)?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
     let hashes = match blob.bytes > BLOCK_BYTES {
-        true => request.blobs.block_hashes(digest).await.map_err(blob_error)?,
+        true => request.blobs.block_hashes(digest, blob.bytes).await.map_err(blob_error)?,
         false => Vec::new(),
     };
     Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::from(hashes)))
 }
 
-/// Blobs are content-addressed, so clients can cache them indefinitely.
+/// A blob never changes, but a cache has to ask whether it has been deleted.
 fn with_cache_headers(mut response: Response, etag: &str) -> Response {
     response::set_header(response.headers_mut(), header::ETAG, etag);
-    let forever = HeaderValue::from_static("private, max-age=31536000, immutable");
-    response.headers_mut().insert(header::CACHE_CONTROL, forever);
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     response
 }
 
 /// Formats a digest as an RFC 9530 field value.
-fn digest_field(digest: &Digest) -> String {
+pub fn digest_field(digest: &Digest) -> String {
     format!("blake3=:{}:", BASE64_STANDARD.encode(digest.0))
 }
 

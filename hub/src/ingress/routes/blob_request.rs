@@ -6,15 +6,17 @@ use crate::ingress::middleware::Caller;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
+use crate::ingress::view::retired_problem;
+use crate::storage::blobs::Owner;
 use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, StoreError};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
+use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::is_shortage;
 use forge_projections::tenants::Blob;
-use std::io::ErrorKind;
 
 pub const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 
@@ -40,19 +42,22 @@ impl FromRequestParts<RestState> for BlobRequest {
         let by_key = |key| Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
         if !query.contains("sig=") {
             let request = ApiRequest::from_request_parts(parts, rest).await?;
+            request.wait_for_consistency().await?;
             let (project, origin) = (request.project()?, by_key(request.key));
             return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
         }
         let digest = digest_in(parts.uri.path().split('/').nth(3).unwrap_or_default())?;
-        let granted = blobs.verify_signed_query(&query, method.as_str(), &digest);
-        let grant = granted.map_err(|bad| Problem::new(Code::BadSignature, bad))?;
+        let verify = || {
+            blobs
+                .verify_signed_query(&query, method.as_str(), &digest)
+                .map_err(|bad| Problem::new(Code::BadSignature, bad))
+        };
+        // Only a valid signature gets a barrier. A lagging node may have missed a revocation, a deletion or a lease.
+        let grant = verify()?;
+        hub.barrier().await?;
         let origin = match grant.holder {
-            Holder::Client { key, .. } => by_key(key),
-            Holder::Agent { .. } => {
-                // A lagging node may have seen neither the start of the lease nor its end.
-                hub.barrier().await?;
-                None
-            }
+            Holder::Client { key, .. } => verify().map(|_| by_key(key))?,
+            Holder::Agent { .. } => None,
         };
         let request = BlobRequest { hub, blobs, method, headers, project: grant.project, origin, grant: Some(grant) };
         if request.lease_has_ended() {
@@ -79,28 +84,28 @@ impl BlobRequest {
         self.lease().is_some_and(|(agent, lease)| !self.hub.read(|w| w.has_blob_access(agent, lease)))
     }
 
-    /// Returns the blob if, according to this node's state, the caller's project has it.
-    fn known_blob(&self, digest: &Digest) -> Option<Blob> {
-        let job = self.lease().map(|(_, lease)| lease.job);
-        // A task's URL names no blob, so it must not reach the project's other files.
-        let is_job_only = self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task);
-        self.hub.read(|world| {
-            let blobs = world.tenants.blobs();
-            // A job's intermediate blobs are visible only to its agents.
-            let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
-            blobs.get(self.project, digest).filter(|blob| is_own || (blob.is_visible() && !is_job_only)).cloned()
-        })
+    /// Returns whether the caller's lease has ended or its API key has been revoked, which ends a download.
+    pub fn has_lost_access(&self) -> bool {
+        let is_revoked = |key| self.hub.read(|world| world.tenants.key(key).is_some_and(|key| key.revoked.is_some()));
+        self.lease_has_ended() || self.origin.and_then(|origin| origin.key).is_some_and(is_revoked)
     }
 
     /// Returns the blob, or `None` if the caller's project does not have it.
-    pub async fn blob(&self, digest: &Digest) -> Result<Option<Blob>, ApiError> {
-        let known = self.known_blob(digest);
-        // For an agent, this node has just caught up.
-        if known.is_some() || self.lease().is_some() {
-            return Ok(known);
+    pub fn blob(&self, digest: &Digest) -> Result<Option<Blob>, Problem> {
+        let job = self.lease().map(|(_, lease)| lease.job);
+        // A task's URL names no blob, so it must not reach the project's other files.
+        if let Some(job) = job
+            && self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task)
+        {
+            let bytes = Owner::TasksOf(self.project, job).bytes_of(&self.hub, digest).map_err(retired_problem)?;
+            return Ok(bytes.map(|bytes| Blob { bytes, ..Blob::default() }));
         }
-        self.hub.barrier().await?;
-        Ok(self.known_blob(digest))
+        Ok(self.hub.read(|world| {
+            let blobs = world.tenants.blobs();
+            // A job's intermediate blobs are visible only to its agents.
+            let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
+            blobs.get(self.project, digest).filter(|blob| is_own || blob.is_visible()).cloned()
+        }))
     }
 
     /// The namespace of the caller's partial uploads. Each attempt has its own, so that agents cannot detect each other.
@@ -112,11 +117,25 @@ impl BlobRequest {
     }
 }
 
+pub fn lost(detail: String) -> Problem {
+    Problem::new(Code::BlobLost, detail).with_remedies(forge_api::remedy::of_code(Code::BlobLost.name()))
+}
+
+/// Streams a slice, which must not be empty, of one of a project's blobs.
+pub async fn read_slice(
+    rest: &RestState,
+    project: ProjectId,
+    Slice { digest, offset, bytes }: Slice,
+) -> Result<crate::storage::blobs::Parts, ApiError> {
+    let size = Owner::Project(project).bytes_of(&rest.hub, &digest).map_err(retired_problem)?;
+    let size = size.filter(|size| offset.saturating_add(bytes) <= *size);
+    let size = size.ok_or_else(|| Problem::new(Code::NotFound, "the job's files have been deleted"))?;
+    rest.blobs.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(blob_error)
+}
+
 pub fn blob_error(error: BlobError) -> ApiError {
     match error {
-        BlobError::Missing { digest, unreachable: 0 } => {
-            Problem::new(Code::NotFound, format!("no node has a copy of blob {digest}")).into()
-        }
+        BlobError::Missing { unreachable: 0, .. } => lost(error.to_string()).into(),
         BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
         BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
         BlobError::Record(error) => ApiError::from(error),
@@ -127,9 +146,7 @@ pub fn blob_error(error: BlobError) -> ApiError {
         }
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) => {
             tracing::error!(%error, "blob disk I/O failed");
-            let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-            let code = if is_full { Code::StorageDegraded } else { Code::Internal };
-            Problem::new(code, format!("blob disk I/O failed: {error}")).into()
+            Problem::new(Code::StorageDegraded, format!("blob disk I/O failed: {error}")).into()
         }
         BlobError::Store(error) => {
             let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
@@ -146,6 +163,6 @@ mod tests {
     #[test]
     fn blob_is_not_reported_missing_while_a_node_is_unreachable() {
         let code = |unreachable| blob_error(BlobError::Missing { digest: Digest([1; 32]), unreachable }).0.code;
-        assert_eq!((code(0), code(1)), (Code::NotFound, Code::BlobStoreUnavailable));
+        assert_eq!((code(0), code(1)), (Code::BlobLost, Code::BlobStoreUnavailable));
     }
 }

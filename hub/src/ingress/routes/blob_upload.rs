@@ -11,6 +11,7 @@ use axum::extract::Path;
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use forge_api::blob::IMPLICIT_HEADER;
 use forge_api::blob::StoredBlob;
 use forge_api::{Code, Problem, file};
 use forge_event::*;
@@ -30,7 +31,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Use `Upload-Offset` to resume an interrupted upload. `Content-Disposition` and `Content-Type` set the file's name and
 /// media type. The body is not read if the project already has the blob, but its retention period starts again.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
-    params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header)),
+    params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
+        ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
@@ -40,11 +42,11 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     let dir = request.blobs.dir().map_err(blob_error)?.clone();
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if request.lease().is_none()
-        && let Some(known) = request.blob(&digest).await?
+        && let Some(known) = request.blob(&digest)?
         && !dir.is_lost(&digest)
     {
         let reused = async {
-            request.blobs.check_readable(digest).await?;
+            request.blobs.check_intact(digest, known.bytes).await?;
             request.blobs.reuse(request.origin, record_of(&request, digest, known.bytes)).await
         };
         match reused.await {
@@ -70,7 +72,8 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
 ///
 /// This kind of upload cannot be resumed. `Content-Disposition` and `Content-Type` set the file's name and media type.
 #[utoipa::path(post, path = "/v1/blobs", operation_id = "createBlob", tag = "blobs",
-    params(("Content-Disposition" = Option<String>, Header)),
+    params(("Content-Disposition" = Option<String>, Header),
+        ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
@@ -87,8 +90,19 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
     };
     let name = value(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));
     let media_type = file::media_type(value(header::CONTENT_TYPE).as_deref(), name.as_deref());
+    let is_implicit = value(HeaderName::from_static(IMPLICIT_HEADER)).is_some_and(|value| value == "1");
     let job = uploader.map(|(_, lease)| lease.job);
-    BlobRecorded { project: request.project, digest, bytes, job, uploader, name, media_type, is_reused: false }
+    BlobRecorded {
+        project: request.project,
+        digest,
+        bytes,
+        job,
+        uploader,
+        name,
+        media_type,
+        is_reused: false,
+        is_implicit,
+    }
 }
 
 /// An upload that has passed the checks that need no body.

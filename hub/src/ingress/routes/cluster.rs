@@ -1,6 +1,8 @@
 //! Cluster status, membership and leadership.
 
+use crate::cluster::health::member_state;
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
+use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
@@ -8,9 +10,12 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
-use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval, Quorum};
+use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
+use forge_api::cluster::{LostBlob, MemberFiles};
+use forge_api::readable::counted;
 use forge_api::requests::{self, InviteRequest, TransferRequest};
 use forge_api::{Code, Problem};
+use forge_event::Digest;
 use forge_event::*;
 use forge_log::{Health, Status};
 use forge_projections::World;
@@ -18,6 +23,16 @@ use forge_projections::cluster::Node;
 use forge_protocol::token::TokenKind;
 use futures::future::join_all;
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a status waits for fresh reports from the other nodes, before it uses those of the last poll.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a removal waits for nodes that are copying files.
+const SYNC_WAIT: Duration = Duration::from_secs(1);
+/// Maximum number of lost blobs in a status, and of the jobs of each.
+const LISTED_MAX: usize = 100;
 
 /// Returns the status of the cluster as seen by this node.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
@@ -31,21 +46,20 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         (Some(_), None) => peers.current_member_statuses().await,
         (Some(_), recent) => recent,
     };
-    let own = peers.node_info();
-    view.respond(|world| Ok(cluster(&request, world, &own, seen.as_deref())))
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, peers.refresh()).await;
+    view.fixed().respond(|world| Ok(cluster(&request, world, seen.as_deref().unwrap_or_default())))
 }
 
-fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[MemberStatus]>) -> Cluster {
+fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluster {
     let hub = request.hub();
     let status = hub.log().status();
     let leader = hub.working_leader();
-    let view = View { rest: &request.rest, own, seen, status: &status, leader };
-    // A removed node stays listed while the cluster needs its vote, because it is not yet safe to stop.
-    let votes = |id| status.members.iter().any(|m| m.node == id && m.voter);
-    let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || votes(*id));
+    let view = View { rest: &request.rest, seen, status: &status, leader };
+    // A removed node stays listed while the cluster needs its vote or its files, because it is not yet safe to stop.
+    let is_needed = |id| status.members.iter().any(|m| m.node == id);
+    let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || is_needed(*id));
     let members: Vec<Member> = listed.map(|(id, node)| view.member(id, node)).collect();
-    let size = members.iter().filter(|m| m.voter).count() as u64 / 2 + 1;
-    let healthy = members.iter().filter(|m| m.voter && m.state == MemberState::Healthy).count() as u64;
+
     Cluster {
         id: world.genesis.hex(),
         node: hub.node().to_string(),
@@ -54,26 +68,53 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
         committed: world.head.events,
         applied: world.head.events,
         members,
-        quorum: Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) },
+        quorum: request.rest.peers.quorum(seen, &status),
         changing: status.changing,
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
-        damage: damage(&request.rest, &status),
+        damage: damage(&request.rest, world, &status),
     }
 }
 
-fn damage(rest: &RestState, status: &Status) -> Option<Damage> {
+fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     let events: Vec<[u64; 2]> = status.damaged.iter().map(|(first, last)| [first.0, last.0]).collect();
     let blobs = rest.blobs.dir().map_or(0, |dir| dir.lost_count() as u64);
-    (!events.is_empty() || blobs > 0).then_some(Damage { events, blobs })
+    let lost = rest.blobs.dir().map_or(Vec::new(), |dir| dir.lost_blobs(None, LISTED_MAX));
+    let lost = lost.iter().map(|digest| lost_blob(&rest.hub, world, digest)).collect();
+    (!events.is_empty() || blobs > 0).then_some(Damage { events, blobs, lost })
+}
+
+fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
+    let (blobs, mut projects, mut jobs) = (world.tenants.blobs(), BTreeSet::new(), BTreeSet::new());
+    let (mut bytes, mut name) = (0, None);
+    for (project, blob) in blobs.owners(digest) {
+        (bytes, name) = (blob.bytes, blob.name.as_deref().map(String::from).or(name));
+        projects.insert(project);
+        jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
+    }
+    // If these records cannot be read, the same status says so.
+    let _ = hub.retired().find_blob(digest, |blob| {
+        bytes = blob.bytes;
+        projects.extend(blobs.of_tasks().project(blob.job));
+        jobs.extend(blobs.of_tasks().holders(blob.job));
+        jobs.len() >= LISTED_MAX
+    });
+    let projects = projects.iter().map(ToString::to_string).collect();
+    LostBlob {
+        digest: digest.to_string(),
+        bytes,
+        name,
+        projects,
+        jobs: jobs.iter().take(LISTED_MAX).map(ToString::to_string).collect(),
+    }
 }
 
 /// What this node knows about the members.
 struct View<'v> {
     rest: &'v RestState,
-    own: &'v NodeInfo,
+
     /// The leader's view of the members.
-    seen: Option<&'v [MemberStatus]>,
+    seen: &'v [MemberStatus],
     status: &'v Status,
     leader: Option<NodeId>,
 }
@@ -82,7 +123,7 @@ impl View<'_> {
     fn member(&self, id: NodeId, node: &Node) -> Member {
         let here = self.status.node == id;
         let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
-        let seen = self.seen.and_then(|seen| seen.iter().find(|m| m.node == id));
+        let seen = self.seen.iter().find(|m| m.node == id);
         let role = match seen {
             _ if self.leader == Some(id) => MemberRole::Leader,
             _ if node.removed => MemberRole::Leaving,
@@ -91,18 +132,8 @@ impl View<'_> {
             _ => MemberRole::Learner,
         };
         let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
-        let info = if here { Some(self.own) } else { peer.as_ref().map(|seen| &seen.info) };
-        let state = match seen {
-            _ if self.rest.peers.statuses().is_stopped(id) => MemberState::Lost,
-            Some(seen) => member_state(seen.health, info),
-            // Without a leader's view, fall back to whether this node can reach the member.
-            None => match info {
-                Some(info) if info.is_repairing => MemberState::Repairing,
-                Some(_) if self.leader.is_none() => MemberState::Leaderless,
-                None if self.rest.peers.statuses().had_time_to_poll() => MemberState::Lost,
-                _ => MemberState::Unknown,
-            },
-        };
+        let (info, state) = (self.rest.peers.info_of(id), self.rest.peers.state_of(id, self.seen, self.status));
+        let info = info.as_ref();
         Member {
             id: id.to_string(),
             addr: node.addresses.rest.clone(),
@@ -118,20 +149,14 @@ impl View<'_> {
             agents: node.addresses.agents.clone(),
             peers: node.addresses.peers.clone(),
             archived_index: node.archived_upto.0,
+            files: info.map(|NodeInfo { blobs, damaged_records, .. }| MemberFiles {
+                total: blobs.total_count,
+                missing: blobs.missing_count,
+                missing_bytes: blobs.missing_bytes,
+                blocked: blobs.blocked_count,
+                error: blobs.error.clone().or_else(|| damaged_records.clone()),
+            }),
         }
-    }
-}
-
-/// Combines what the leader sees of a member with what the member says about itself.
-fn member_state(health: Health, info: Option<&NodeInfo>) -> MemberState {
-    match health {
-        Health::Lost => MemberState::Lost,
-        _ if info.is_some_and(|info| info.is_repairing) => MemberState::Repairing,
-        _ if info.is_some_and(|info| info.is_storage_degraded) => MemberState::Stalled,
-        Health::Healthy => MemberState::Healthy,
-        Health::Lagging => MemberState::Lagging,
-        Health::Stalled => MemberState::Stalled,
-        Health::Unknown => MemberState::Unknown,
     }
 }
 
@@ -153,8 +178,10 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Removes a node from the cluster permanently.
+///
+/// The node is listed as `leaving`, and must keep running, until the others have copied its files.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
-    params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum")),
+    params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum or files")),
     responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["cluster:admin"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
@@ -164,7 +191,14 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut index = *request.hub().applied().borrow();
     if !removed {
         if request.parameter("force_i_understand") != Some("true") {
-            check_quorum(&request, node).await?;
+            // Nodes check their files after every change of the voters, which usually takes a moment.
+            let until = request.deadline.min(Instant::now() + SYNC_WAIT);
+            while let Err((problem, is_syncing)) = check_quorum(&request, node).await {
+                if !is_syncing || Instant::now() >= until {
+                    return Err(problem.with("syncing", is_syncing).into());
+                }
+                tokio::time::sleep(SYNC_WAIT / 10).await;
+            }
         }
         index = request.commit(&Value::Null, NodeRemoved { node }).await?.index.max(index);
     }
@@ -174,41 +208,62 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     ))
 }
 
+/// Checks that a majority of the remaining voters is healthy, and so has every file. A standby replaces the only voter.
+///
 /// # Errors
-/// 409 if fewer than a majority of the remaining voters are healthy.
-async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError> {
-    let hub = request.hub();
-    let voters = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
-    let voters: Vec<NodeId> = voters.collect();
-    if !voters.contains(&node) {
-        return Ok(());
+/// 409, and whether enough nodes will be healthy once they have copied their files.
+async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem, bool)> {
+    let (hub, peers, status) = (request.hub(), &request.rest.peers, request.hub().log().status());
+    let mut others: Vec<NodeId> =
+        hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
+    let votes = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);
+    let needed = others.iter().filter(|id| votes(id)).count() / 2 + 1;
+    // Without its replacement, the cluster would drop to fewer voters in the meantime.
+    let is_copying = |id: &NodeId| {
+        peers
+            .blob_health(*id)
+            .is_some_and(|health| health.missing_count > health.blocked_count && health.error.is_none())
+    };
+    let awaits_standby = votes(&node) && others.iter().any(|id| !votes(id) && is_copying(id));
+    if others.iter().any(votes) {
+        others.retain(votes);
     }
-    let others: Vec<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
-    if others.is_empty() {
-        let in_reserve = request.rest.peers.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
-        let detail = format!("{node} is the only voter, and no other node is running and caught up");
-        let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first");
-        return if in_reserve { Ok(()) } else { Err(rejected.into()) };
-    }
-    let peers = &request.rest.peers;
     let seen = peers.current_member_statuses().await.unwrap_or_default();
     // The leader takes a moment to notice that a node is down, so ask each node as well.
     let asked = others.iter().map(async |other| {
         let info = match *other == hub.node() {
-            true => Some(peers.node_info()),
-            false => request_node_info(peers.transport(), hub.clock(), *other).await.ok().map(|status| status.info),
+            true => peers.node_info(),
+            false => request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info,
         };
         let health = seen.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
-        info.is_some_and(|info| member_state(health, Some(&info)) == MemberState::Healthy)
+        Some((member_state(health, Some(&info), &status), info.blobs.blocked_count))
     });
-    let healthy = join_all(asked).await.into_iter().filter(|answers| *answers).count();
-    let needed = others.len() / 2 + 1;
-    if healthy >= needed {
-        return Ok(());
-    }
-    let left = others.len();
-    let detail = format!("without {node}, only {healthy} of {left} voters would be healthy; {needed} are required");
-    Err(Problem::new(Code::QuorumAtRisk, detail).with_fix("restore or add another node first").into())
+    let states: Vec<(MemberState, u64)> = join_all(asked).await.into_iter().flatten().collect();
+    let [healthy, syncing] = [MemberState::Healthy, MemberState::Syncing]
+        .map(|state| states.iter().filter(|found| **found == (state, 0)).count());
+    let blocked =
+        states.iter().filter(|(state, _)| *state == MemberState::Syncing).map(|(_, count)| *count).max().unwrap_or(0);
+    let (detail, fix) = match () {
+        () if healthy >= needed && !awaits_standby => return Ok(()),
+        () if healthy + syncing >= needed => {
+            (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
+        }
+        () if blocked > 0 => (
+            format!("{} may exist only on an unreachable node", counted(blocked, "file")),
+            "start that node again, or force the removal to give up its files",
+        ),
+        () if !others.iter().any(votes) => {
+            (format!("{node} is the only voter, and no other node is running and caught up"), "add another node first")
+        }
+        () => (
+            format!(
+                "without {node}, only {healthy} of {} voters would be healthy; {needed} are required",
+                others.len()
+            ),
+            "restore or add another node first",
+        ),
+    };
+    Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= needed))
 }
 
 /// Transfers leadership to another node.

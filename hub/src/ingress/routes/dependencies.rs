@@ -8,12 +8,13 @@ use crate::ingress::view::retired_problem;
 use crate::ingress::work;
 use crate::job_files::SucceededJob;
 use crate::storage::blobs::View;
+use forge_adapters::command::EntryKind;
 use forge_adapters::faults::{excerpt, suggestion};
 use forge_api::dependency::output_reference;
 use forge_api::submit::{self, Submission};
 use forge_api::{Code, Problem};
 use forge_event::*;
-use forge_projections::adapter::{Blobs, Fault, JobFile};
+use forge_projections::adapter::{Blobs, Fault, TreeEntry};
 use forge_projections::jobs::JobState;
 use forge_projections::{Committed, FieldFault, Rejection, Remedy, World, rules};
 use serde_json::Value;
@@ -146,7 +147,10 @@ impl Resolver<'_> {
         let first = references.values().flatten().next().map_or("/spec", String::as_str);
         let job = self.succeeded_job(id, first)?;
         let (mut files, mut listed, mut count) = (BTreeMap::new(), Vec::new(), 0);
-        let mut visit = |file: JobFile| {
+        let mut visit = |file: TreeEntry| {
+            if !matches!(file.kind, EntryKind::File { .. }) {
+                return Ok(());
+            }
             count += 1;
             listed.extend((count <= LISTED_FILES_MAX).then(|| file.path.clone()));
             if references.contains_key(&file.path)
@@ -195,21 +199,23 @@ impl Resolver<'_> {
         reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob)
     }
 
-    /// Returns the blob that is exactly this file. A file that shares its blob with others is copied to an upload.
-    fn blob_of(&self, file: &JobFile, pointer: &str) -> Result<Digest, Problem> {
-        let size = self.hub.read(|world| world.tenants.blobs().get(self.project, &file.digest).map(|blob| blob.bytes));
+    /// Returns the blob that is exactly this file. The output of a task is copied to an upload.
+    fn blob_of(&self, file: &TreeEntry, pointer: &str) -> Result<Digest, Problem> {
+        let (path, file) = (&file.path, file.stored().copied().unwrap_or_default());
+        let size =
+            self.hub.read(|world| world.tenants.blobs().visible(self.project, &file.digest).map(|blob| blob.bytes));
         if file.offset == 0 && size == Some(file.bytes) {
             return Ok(file.digest);
         }
         let Some(key) = self.uploader else {
-            let detail = format!("`{}` has to be copied to a blob of its own, which requires scope blobs", file.path);
+            let detail = format!("`{path}` has to be copied to a blob of its own, which requires scope blobs");
             return Err(Problem::new(Code::Forbidden, detail).with("missing_scope", Scope::Blobs.name()));
         };
         let mut parts = (0..file.bytes).step_by(PART_BYTES as usize).map(|at| {
             let mut part = vec![0; (file.bytes - at).min(PART_BYTES) as usize];
             self.blobs.read(&file.digest, file.offset + at, &mut part).map(|()| part)
         });
-        self.view.upload(key, &file.path, &mut parts).map_err(|fault| failure(pointer, fault))
+        self.view.upload(key, path, &mut parts).map_err(|fault| failure(pointer, fault))
     }
 }
 

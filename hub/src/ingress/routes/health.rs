@@ -36,7 +36,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let mut checks = vec![
         ("leader", leader.is_some()),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
-        ("storage", !status.storage_degraded),
+        ("storage", !status.storage_degraded && hub.blob_health().error.is_none()),
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];
     match query.iter().find(|(name, _)| name == "role") {

@@ -1,6 +1,7 @@
 //! What a task has printed: from its agent while it runs, and from its result afterwards.
 
 use super::blob_request::blob_error;
+use super::blob_request::read_slice;
 use crate::blocking::spawn_blocking;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -120,13 +121,10 @@ fn slice_at(log: &Log, offset: u64) -> (u64, Slice) {
 }
 
 async fn read(request: &ApiRequest, project: ProjectId, slice: Slice) -> Result<Vec<u8>, ApiError> {
-    let Slice { digest, offset, bytes } = slice;
-    if bytes == 0 {
+    if slice.bytes == 0 {
         return Ok(Vec::new());
     }
-    let size = request.hub().read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
-    let size = size.ok_or_else(|| Problem::new(Code::NotFound, "the job's logs have been deleted"))?;
-    let parts = request.rest.blobs.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(blob_error)?;
+    let parts = read_slice(&request.rest, project, slice).await?;
     Ok(parts.try_collect::<Vec<_>>().await.map_err(|error| blob_error(error.into()))?.concat())
 }
 

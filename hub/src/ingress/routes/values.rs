@@ -9,7 +9,7 @@ use forge_api::shard::ShardState;
 use forge_api::task::{Cause, TaskState};
 use forge_event::{Event, TrustLevel};
 use forge_projections::Adapters;
-use forge_projections::agents::AgentState;
+use forge_projections::agents::{AgentState, EnrolmentState};
 use forge_projections::jobs::JobState;
 use serde_json::{Value, json};
 
@@ -103,6 +103,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("provider", _) => id('v'),
         ("job", _) => id('j'),
         ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
+        ("state", _) if path.ends_with("/enrolments") => list_of(EnrolmentState::ALL.map(EnrolmentState::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
         ("state", "payouts") => list_of(PayoutState::ALL.map(PayoutState::name)),
         ("state", "keys") => list_of(KeyState::ALL.map(KeyState::name)),
@@ -113,7 +114,11 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("type", _) => list_of(Event::TYPES.iter().map(|(name, _)| *name).chain(["job.*", "shard.*", "agent.*", "*"])),
         ("format", "ledger") => json!({"enum": ["json", "csv"]}),
         ("format", _) => json!({"enum": ["forge", "ndjson"]}),
-        ("from" | "to", "ledger") => json!({"anyOf": [{"format": "date"}, {"format": "date-time"}]}),
+        ("attempt", _) => numbers(0, u16::MAX.into()),
+        ("stream", _) => json!({"enum": ["stdout", "stderr"]}),
+        ("from" | "to", "ledger") | ("before", "log") => {
+            json!({"anyOf": [{"format": "date"}, {"format": "date-time"}]})
+        }
         ("from" | "to", _) if path.ends_with("/export") => numbers(1, u64::MAX),
         ("from" | "to" | "after" | "since", _) => numbers(0, u64::MAX),
         ("version", _) => numbers(0, u32::MAX.into()),

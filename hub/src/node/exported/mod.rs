@@ -64,7 +64,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));
-    if committed.read(|world| world.jobs.has_records_on_disk()) {
+    if committed.read(|world| world.has_records_on_disk()) {
         snapshot.map_or(Ok(()), |snapshot| committed.skip_retired_before(&snapshot))?;
         committed.rebuild_retired(&*log).await?;
     }

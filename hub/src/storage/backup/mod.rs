@@ -59,8 +59,17 @@ pub struct Manifest {
     pub state: String,
     /// Inclusive ranges of events that the node could not read, and that the backup therefore lacks.
     pub damaged: Vec<(EventIndex, EventIndex)>,
+    /// The first damage in `jobs.redb` that could not be repaired. The backup lacks the damaged records.
+    pub damaged_records: Option<String>,
     /// The digest of each of the backup's own files.
     pub files: BTreeMap<String, String>,
+}
+
+impl Manifest {
+    /// Returns whether the node could read all its events and records.
+    pub fn is_intact(&self) -> bool {
+        self.damaged.is_empty() && self.damaged_records.is_none()
+    }
 }
 
 /// A blob or an archive segment.
@@ -127,6 +136,7 @@ impl BackupSource {
             out.start_file(name)?;
             io::copy(&mut File::open(self.dir.join(name))?, out)?;
         }
+        let damaged_records = super::job_records::check_before_backup(self.hub.retired());
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
             // After a restart or a snapshot from a peer, the projection may include events that the state still lacks.
@@ -136,12 +146,9 @@ impl BackupSource {
         })?;
         out.start_file(OBJECTS_FILE)?;
         // Blobs come first, because they may be deleted at any moment. One with several owners is listed once.
-        let mut previous = None;
-        for (digest, bytes) in world.tenants.blobs().from(Digest::default()) {
-            if previous.replace(digest) != Some(digest) {
-                writeln!(out, "{}", Object { is_blob: true, digest, bytes })?;
-            }
-        }
+        super::blobs::visit_all(&world, self.hub.retired(), |digest, bytes| {
+            writeln!(out, "{}", Object { is_blob: true, digest, bytes })
+        })?;
         for segment in segments.intact {
             writeln!(out, "{}", Object { is_blob: false, digest: segment.digest, bytes: segment.bytes })?;
         }
@@ -154,6 +161,7 @@ impl BackupSource {
             head: world.head.digest.to_string(),
             state: world.state_digest().digest.to_string(),
             damaged: segments.damaged,
+            damaged_records,
             files: out.digests(),
         };
         out.start_file(MANIFEST_FILE)?;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! PREFIX/CLUSTER/blob/ab/<hex digest>     a blob
+//! PREFIX/CLUSTER/blocks/<hex digest>      its block hashes, if it has more than one part
 //! PREFIX/CLUSTER/doomed/<hex digest>      a deletion mark (see `garbage.rs`)
 //! ```
 //! Blobs are uploaded from a local file with a known digest and rehashed in transit, so any object that exists is
@@ -10,6 +11,7 @@
 use super::{BlobDir, UploadError, peers, transfer};
 use bytes::Bytes;
 use forge_event::Digest;
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, aligned, are_blocks_of, digest_of};
 use futures::stream::{BoxStream, StreamExt};
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
@@ -20,13 +22,15 @@ use object_store::{
 };
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Part size for multipart uploads. S3's limit of 10,000 parts is enough for the largest blob.
-const PART_BYTES: usize = 8 << 20;
+pub(super) const PART_BYTES: usize = 8 << 20;
 /// Maximum number of concurrent parts per upload, and of concurrent uploads.
 const CONCURRENT_PARTS_MAX: usize = 4;
 const CONCURRENT_UPLOADS_MAX: usize = 8;
@@ -213,6 +217,10 @@ impl Bucket {
         self.root.clone().join("blob").join(&hex[..2]).join(hex)
     }
 
+    pub(super) fn hashes_key(&self, digest: &Digest) -> Path {
+        self.root.clone().join("blocks").join(digest.hex())
+    }
+
     /// Returns an object's metadata, or `None` if it does not exist.
     pub(super) async fn meta(&self, key: &Path) -> Result<Option<ObjectMeta>, StoreError> {
         match within(REQUEST_TIMEOUT, self.store.head(key)).await {
@@ -260,13 +268,11 @@ impl Bucket {
     async fn send(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
         let permit = timeout(PART_TIMEOUT, self.sending.acquire()).await.map_err(|_| StoreError::Busy)?;
         let _permit = permit.expect("the semaphore is never closed");
-        let bytes = dir.bytes(&digest)?.ok_or(StoreError::Missing)?;
-        let key = self.key(&digest);
+        let file = transfer::open(dir, digest).await?;
+        let (bytes, key) = (file.bytes(), self.key(&digest));
         let attributes = Attributes::from_iter([(Attribute::ContentType, "application/octet-stream")]);
         if bytes <= PART_BYTES as u64 {
-            let hasher = Some(blake3::Hasher::new());
-            let (contents, hasher) = transfer::read(dir, digest, 0, bytes as usize, hasher).await?;
-            is_intact(hasher, &digest)?;
+            let contents = transfer::read(&file, 0..bytes, PART_BYTES as u64).await?;
             let options = PutOptions { attributes, ..PutOptions::default() };
             return within(PART_TIMEOUT, self.store.put_opts(&key, contents.into(), options)).await.map(drop);
         }
@@ -274,20 +280,21 @@ impl Bucket {
         let upload = within(REQUEST_TIMEOUT, self.store.put_multipart_opts(&key, options)).await?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
         let sent = async {
-            let (mut hasher, mut at) = (Some(blake3::Hasher::new()), 0);
-            while at < bytes {
-                let count = (bytes - at).min(PART_BYTES as u64);
-                let (part, hashed) = transfer::read(dir, digest, at, count as usize, hasher).await?;
-                (hasher, at) = (hashed, at + count);
+            for at in (0..bytes).step_by(PART_BYTES) {
+                let part = transfer::read(&file, at..bytes, PART_BYTES as u64).await?;
                 within(PART_TIMEOUT, upload.wait_for_capacity(CONCURRENT_PARTS_MAX)).await?;
                 upload.put(part);
             }
-            is_intact(hasher, &digest)?;
+
             // Drain pending parts, so that the timeout below covers only the last part and the completion request.
             within(PART_TIMEOUT, upload.wait_for_capacity(1)).await
         };
         match sent.await {
-            Ok(()) => within(PART_TIMEOUT, upload.finish()).await.map(drop),
+            Ok(()) => {
+                within(PART_TIMEOUT, upload.finish()).await?;
+                let hashes = file.block_hashes().as_flattened().to_vec();
+                within(PART_TIMEOUT, self.store.put(&self.hashes_key(&digest), hashes.into())).await.map(drop)
+            }
             Err(error) => {
                 // If this fails, the bucket's lifecycle rules clean up the orphaned parts.
                 let _ = within(REQUEST_TIMEOUT, upload.abort()).await;
@@ -296,8 +303,8 @@ impl Bucket {
         }
     }
 
-    async fn get(&self, digest: &Digest, range: Option<(u64, u64)>) -> Result<(u64, Parts), StoreError> {
-        let options = GetOptions::new().with_range(range.map(|(first, last)| first..last + 1));
+    async fn get(&self, digest: &Digest, range: Option<Range<u64>>) -> Result<(u64, Parts), StoreError> {
+        let options = GetOptions::new().with_range(range);
         let got = within(REQUEST_TIMEOUT, self.store.get_opts(&self.key(digest), options)).await?;
         let bytes = got.meta.size;
         let parts = futures::stream::try_unfold(got.into_stream(), |mut parts| async move {
@@ -311,17 +318,56 @@ impl Bucket {
         Ok((bytes, parts.boxed()))
     }
 
-    /// Streams a blob of size `bytes`, or a range of it. A full read is verified: on a checksum mismatch, the stream
-    /// fails before its last chunk.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn read(&self, digest: Digest, range: Option<(u64, u64)>, bytes: u64) -> Result<Parts, StoreError> {
-        let (found, parts) = self.get(&digest, range).await?;
-        if found != bytes {
-            return Err(StoreError::Damaged);
+    /// Returns the verified block hashes of a blob of size `bytes`, if the store has them.
+    pub(super) async fn block_hashes(&self, digest: Digest, bytes: u64) -> Result<Option<Vec<BlockHash>>, StoreError> {
+        if bytes <= PART_BYTES as u64 {
+            return Ok(None);
         }
-        Ok(if range.is_some() { parts } else { hashed(parts, digest) })
+        let (key, length) = (self.hashes_key(&digest), bytes.div_ceil(BLOCK_BYTES) * size_of::<BlockHash>() as u64);
+        match within(REQUEST_TIMEOUT, self.store.get_range(&key, 0..length)).await {
+            Err(StoreError::Missing) => Ok(None),
+            read => Ok(Some(read?.as_chunks().0.to_vec()).filter(|hashes| digest_of(hashes) == Some(digest))),
+        }
+    }
+
+    /// Streams a range of a blob of size `bytes`, verifying each block. Returns `None` if the blob has to be fetched whole,
+    /// because it is small or something is wrong with it.
+    pub(super) async fn read(
+        &self,
+        dir: &Arc<BlobDir>,
+        digest: Digest,
+        range: Range<u64>,
+        bytes: u64,
+    ) -> Result<Option<Parts>, StoreError> {
+        let Some(hashes) = self.block_hashes(digest, bytes).await?.filter(|_| !dir.is_lost(&digest)) else {
+            return Ok(None);
+        };
+        let blocks = aligned(&range, bytes);
+        let reader = match self.get(&digest, Some(blocks.clone())).await {
+            Ok((found, parts)) if found == bytes => tokio_util::io::StreamReader::new(parts),
+            Ok(_) | Err(StoreError::Missing) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let Range { start, end } = range;
+        let steps = futures::stream::try_unfold(
+            (reader, blocks.start, hashes, dir.clone()),
+            move |(mut reader, at, hashes, dir)| async move {
+                if at >= end {
+                    return Ok(None);
+                }
+                let mut block = vec![0; (bytes - at).min(BLOCK_BYTES) as usize];
+                reader.read_exact(&mut block).await?;
+                if !are_blocks_of(&hashes, at, &block) {
+                    // The client resumes its download, which then looks for a copy in the other nodes' caches.
+                    dir.mark_lost(digest);
+                    tracing::error!(%digest, "checksum mismatch in blob from the object store");
+                    return Err(io::Error::other(StoreError::Damaged));
+                }
+                let wanted = start.saturating_sub(at) as usize..(end - at).min(BLOCK_BYTES) as usize;
+                Ok(Some((Bytes::from(block).slice(wanted), (reader, at + BLOCK_BYTES, hashes, dir))))
+            },
+        );
+        Ok(Some(steps.boxed()))
     }
 
     /// Downloads a blob into the local directory and returns its size.
@@ -367,34 +413,6 @@ fn is_plain(endpoint: &str) -> Result<bool, StoreError> {
     Ok(true)
 }
 
-fn is_intact(hasher: Option<blake3::Hasher>, digest: &Digest) -> Result<(), StoreError> {
-    let fits = hasher.is_some_and(|hasher| hasher.finalize().as_bytes() == &digest.0);
-    if fits { Ok(()) } else { Err(StoreError::Damaged) }
-}
-
-/// Hashes a stream in transit, withholding its last chunk unless the digest matches.
-fn hashed(parts: Parts, digest: Digest) -> Parts {
-    let begin = (parts, Some(blake3::Hasher::new()), None::<Bytes>);
-    let steps = futures::stream::try_unfold(begin, move |(mut parts, hasher, mut held)| async move {
-        let Some(mut hasher) = hasher else { return Ok(None) };
-        loop {
-            let next = parts.next().await.transpose()?;
-            if let Some(part) = next {
-                hasher.update(&part);
-                if let Some(ready) = held.replace(part) {
-                    return Ok(Some((ready, (parts, Some(hasher), held))));
-                }
-            } else if hasher.finalize().as_bytes() == &digest.0 {
-                return Ok(held.map(|last| (last, (parts, None, None))));
-            } else {
-                tracing::error!(%digest, "checksum mismatch in blob from the object store");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "blob is corrupt in the object store"));
-            }
-        }
-    });
-    steps.boxed()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -406,8 +424,8 @@ mod tests {
         Arc::new(BlobDir::open(root).expect("create temp dir"))
     }
 
-    async fn contents(bucket: &Bucket, digest: Digest, bytes: u64) -> io::Result<Vec<u8>> {
-        let parts = bucket.read(digest, None, bytes).await.expect("exists");
+    async fn contents(bucket: &Bucket, digest: Digest, range: Range<u64>, bytes: u64) -> io::Result<Vec<u8>> {
+        let parts = bucket.read(&dir(&digest.hex()), digest, range, bytes).await.expect("exists").expect("is large");
         Ok(parts.try_collect::<Vec<Bytes>>().await?.concat())
     }
 
@@ -417,14 +435,18 @@ mod tests {
         for count in [0, 11, 3 * PART_BYTES + 5] {
             let blob: Vec<u8> = (0..count as u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
             let (digest, bytes) = from.store(&mut [io::Result::Ok(blob.clone())].into_iter()).expect("disk I/O");
-            assert!(matches!(bucket.read(digest, None, bytes).await, Err(StoreError::Missing)));
+            assert!(matches!(bucket.fetch(&to, digest).await, Err(StoreError::Missing)));
             bucket.put(&from, digest).await.expect("upload");
-            assert!(contents(&bucket, digest, bytes).await.expect("blob is intact") == blob);
+
             assert_eq!(bucket.fetch(&to, digest).await.expect("fetch blob"), bytes);
             assert_eq!(to.is_intact(&digest).expect("disk I/O"), Some(true));
-            if count > 10 {
-                let parts = bucket.read(digest, Some((4, 9)), bytes).await.expect("exists");
-                assert_eq!(parts.try_collect::<Vec<Bytes>>().await.expect("a range").concat(), blob[4..10]);
+            if count > PART_BYTES {
+                assert!(contents(&bucket, digest, 0..bytes, bytes).await.expect("blob is intact") == blob);
+                let mut rotten = blob.clone();
+                rotten[600_000] ^= 1;
+                bucket.store.put(&bucket.key(&digest), rotten.into()).await.expect("upload");
+                assert!(contents(&bucket, digest, 4..300_000, bytes).await.expect("other blocks") == blob[4..300_000]);
+                contents(&bucket, digest, 599_999..600_001, bytes).await.expect_err("a corrupt block");
             }
         }
     }
@@ -432,15 +454,12 @@ mod tests {
     #[tokio::test]
     async fn corrupt_blobs_fail_to_upload_and_download() {
         let (bucket, dir) = (Bucket::in_memory(), dir("changed"));
-        let (digest, bytes) = dir.store(&mut [io::Result::Ok(b"bytes".to_vec())].into_iter()).expect("disk I/O");
+        let (digest, _) = dir.store(&mut [io::Result::Ok(b"bytes".to_vec())].into_iter()).expect("disk I/O");
         std::fs::write(dir.path(&digest), b"bites").expect("disk I/O");
-        assert!(matches!(bucket.put(&dir, digest).await, Err(StoreError::Damaged)));
+        assert!(matches!(bucket.put(&dir, digest).await, Err(StoreError::Disk(_))));
         assert!(!bucket.has(&digest).await.expect("store request"));
         bucket.store.put(&bucket.key(&digest), "bites".into()).await.expect("upload");
-        assert_eq!(
-            contents(&bucket, digest, bytes).await.expect_err("the stream fails").kind(),
-            io::ErrorKind::InvalidData
-        );
+
         dir.remove(&digest).expect("disk I/O");
         assert!(matches!(bucket.fetch(&dir, digest).await, Err(StoreError::Damaged)));
         assert_eq!(dir.bytes(&digest).expect("disk I/O"), None);

@@ -2,6 +2,7 @@
 //! The store itself handles replication and repair.
 
 use super::BlobDir;
+use super::Owner;
 use super::bucket::{Bucket, StoreError};
 use crate::handle::Hub;
 use forge_event::Timestamp;
@@ -50,11 +51,11 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
 }
 
 /// Uploads blobs that were stored before the object store was configured.
-async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> Result<(), StoreError> {
+pub(super) async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> Result<(), StoreError> {
     let (listing, now) = (dir.clone(), hub.clock().now());
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
-        let named = hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
+        let named = Owner::Cluster.bytes_of(hub, &digest)?.is_some();
         if named && !bucket.has(&digest).await? {
             bucket.put(dir, digest).await?;
             info!(%digest, "migrated local blob to the object store");

@@ -121,6 +121,9 @@ impl Bucket {
             if started.elapsed() >= DELETE_TIMEOUT {
                 return Ok(false);
             }
+            if meta.size > super::bucket::PART_BYTES as u64 {
+                self.store.delete(&self.hashes_key(&digest)).await?;
+            }
             self.store.delete(&key).await?;
             Ok(true)
         };

@@ -1,19 +1,22 @@
 //! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
 //!
 //! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
-//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files, and `sweep.rs`
-//! deletes unrecorded ones. Until a blob is recorded, `reservation.rs` holds its share of the quota.
+//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` finds corrupt files, `repair.rs`
+//! replaces missing ones, and `sweep.rs` deletes those that `catalog.rs` does not have.
+//!
+//! Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!
 //! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
-mod block_hashes;
 mod bucket;
 mod bucket_upkeep;
+mod catalog;
 mod claims;
 mod dir;
 mod download;
 mod garbage;
 mod peers;
+mod repair;
 mod reservation;
 mod scrub;
 mod sweep;
@@ -23,6 +26,7 @@ mod verify_files;
 mod view;
 
 pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
+pub use catalog::{Owner, visit_all};
 pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
@@ -32,7 +36,9 @@ pub use url::{Grant, Holder, Operation};
 pub use view::{UNREADABLE, View};
 
 use crate::handle::Hub;
+use crate::handle::settled_voters;
 use forge_event::*;
+use forge_event::{AgentId, ProjectId};
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;
@@ -49,7 +55,7 @@ pub const LEASE_ENDED: &str = "the URL's lease has ended";
 pub enum BlobError {
     #[error("this node has no blob storage")]
     NoStorage,
-    #[error("blob {digest} was not found on any reachable node ({unreachable} unreachable)")]
+    #[error("blob {digest} {}", if *unreachable == 0 { "is lost: no node has an intact copy" } else { "is on no node that can be reached" })]
     Missing { digest: Digest, unreachable: usize },
     #[error("failed to replicate the blob to a quorum of nodes")]
     NoMajority,
@@ -123,24 +129,31 @@ impl BlobStore {
         }
         if let Some(bucket) = self.bucket() {
             match bucket.fetch(&dir, digest).await {
-                // The blob may predate the switch to an object store.
-                Err(StoreError::Missing) => {}
+                // A node may have it cached, or from before the switch to an object store.
+                Err(StoreError::Missing | StoreError::Damaged) => {}
                 fetched => return Ok(fetched?),
             }
         }
         let fetched = peers::fetch(self, digest).await;
-        if matches!(fetched, Err(BlobError::Missing { .. })) {
-            self.mark_lost(&dir, digest);
+        match (&fetched, self.bucket()) {
+            (Ok(_), Some(bucket)) => {
+                if let Err(error) = bucket.put(&dir, digest).await {
+                    tracing::warn!(%digest, %error, "failed to restore a blob to the object store");
+                }
+            }
+            (Err(BlobError::Missing { unreachable: 0, .. }), _) if !dir.is_lost(&digest) => {
+                let Some(bytes) = Owner::Cluster.bytes_of(&self.hub, &digest)? else { return fetched };
+                let local = dir.clone();
+                if transfer::blocking(move || Ok(local.acquit(&digest))).await? {
+                    return Ok(bytes);
+                }
+                if dir.mark_lost(digest) {
+                    tracing::error!(%digest, "blob is lost: no node has an intact copy; see `forge cluster status`");
+                }
+            }
+            _ => {}
         }
         fetched
-    }
-
-    /// Marks a recorded blob as lost. Unnecessary with an object store, which is queried every time.
-    fn mark_lost(&self, dir: &BlobDir, digest: Digest) {
-        let is_recorded = self.hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
-        if is_recorded && self.bucket().is_none() && dir.mark_lost(digest) {
-            tracing::error!(%digest, "no reachable node has an intact copy of this blob; upload it again with `forge blob put`");
-        }
     }
 
     /// Replicates a local blob to the object store or a quorum of voters, then records it in the log.
@@ -152,8 +165,15 @@ impl BlobStore {
         let _pin = dir.pin(digest);
         dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
         let Some(bucket) = self.bucket() else {
-            peers::replicate(self, digest, blob.bytes).await?;
-            return self.commit(by, blob).await;
+            let (bytes, voters) = (blob.bytes, || settled_voters(&self.hub.log().status()));
+            let before = voters();
+            peers::replicate(self, digest, bytes).await?;
+            let committed = self.commit(by, blob).await?;
+            // New voters may have checked their disks before this blob was in the log.
+            if before.is_none() || voters() != before {
+                peers::replicate(self, digest, bytes).await?;
+            }
+            return Ok(committed);
         };
         let put = async || -> Result<(), BlobError> {
             let (bucket, dir) = (bucket.clone(), dir.clone());
@@ -189,6 +209,14 @@ impl BlobStore {
         grant.query(&self.identity.sign(&grant.message(digest)))
     }
 
+    /// Returns the project that `query` once gave this agent access to, however long ago.
+    pub fn project_granted(&self, query: &str, to: AgentId) -> Option<ProjectId> {
+        let (grant, signature) = Grant::read(query)?;
+        let key = self.hub.read(|world| Some(world.cluster.node(grant.node)?.public_key))?;
+        let is_own = matches!(grant.holder, Holder::Agent { agent, .. } if agent == to);
+        (is_own && verify(&key, &grant.message(&Digest::default()), &signature)).then_some(grant.project)
+    }
+
     /// Verifies a signed query string and returns the access it grants to this blob.
     ///
     /// For an agent's URL, the caller must also confirm the lease, which needs an up-to-date state.
@@ -197,7 +225,9 @@ impl BlobStore {
     /// The reason for denying access.
     pub fn verify_signed_query(&self, query: &str, method: &str, digest: &Digest) -> Result<Grant, &'static str> {
         let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
-        let key = self.hub.read(|w| w.cluster.node(grant.node).filter(|n| !n.removed).map(|n| n.public_key));
+        let signer = self.hub.read(|w| w.cluster.node(grant.node).map(|n| (n.public_key, n.removed)));
+        let is_leaving = || self.hub.log().status().members.iter().any(|member| member.node == grant.node);
+        let key = signer.filter(|(_, is_removed)| !is_removed || is_leaving()).map(|(key, _)| key);
         let key = key.ok_or("the URL was signed by a node that is not in this cluster")?;
         if !verify(&key, &grant.message(digest), &signature) {
             return Err("invalid URL signature");

@@ -1,10 +1,13 @@
 //! Transfers blobs between nodes, one blob per link.
 
+use super::dir::BlobFile;
 use super::{BlobDir, BlobError, BlobStore, SWEEP_GRACE, UploadError, transfer};
 use crate::handle::COMMAND_TIMEOUT;
+use crate::storage::job_records;
 use bytes::Bytes;
 use forge_event::{Digest, NodeId};
 use forge_network::{Link, LinkKind};
+use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +16,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-const FRAME_BYTES: usize = 256 * 1024;
+const FRAME_BYTES: u64 = forge_protocol::blocks::BLOCK_BYTES;
+/// How often a node is asked for a blob. One whose copy turns out to be corrupt no longer has it the next time.
+const TRIES_MAX: usize = 3;
 /// Timeout for sending or receiving a frame.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a concurrent transfer of the same blob, and how often to poll it.
@@ -33,18 +38,23 @@ enum BlobRequest {
     /// Asks for a blob.
     Get { digest: Digest },
     /// Offers a blob.
-    Put { digest: Digest, bytes: u64 },
+    Put {
+        digest: Digest,
+        bytes: u64,
+        /// Whether the node has confirmed the blob a moment ago, and need not verify it again.
+        is_repeat: bool,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 enum BlobResponse {
-    /// Response to `Get`: this many bytes follow.
+    /// Response to `Get`: the node has this many bytes, and waits for `Send`.
     Has { bytes: u64 },
     /// Response to `Get`: this node does not have the blob.
     NotFound,
     /// Response to `Put`: the blob is durably stored.
     Stored,
-    /// Response to `Put`: send the data starting at this offset.
+    /// Response to `Put` or `Has`: send the data starting at this offset.
     Send { from: u64 },
     /// Response to `Put`: try again later.
     Busy,
@@ -72,9 +82,13 @@ async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobRespon
 pub async fn serve(store: BlobStore, mut link: Link) {
     let Ok(dir) = store.dir().cloned() else { return };
     let served = async {
-        match postcard::from_bytes(&recv_frame(&mut link).await?).map_err(|_| bad("invalid request"))? {
+        let request = recv_frame(&mut link).await?;
+        if request == job_records::DUMP_REQUEST {
+            return job_records::send_dump(&store.hub, link).await;
+        }
+        match postcard::from_bytes(&request).map_err(|_| bad("invalid request"))? {
             BlobRequest::Get { digest } => serve_get(&dir, &mut link, digest).await,
-            BlobRequest::Put { digest, bytes } => serve_put(&dir, &mut link, digest, bytes).await,
+            BlobRequest::Put { digest, bytes, is_repeat } => serve_put(&dir, &mut link, digest, bytes, is_repeat).await,
         }
     };
     if let Err(error) = served.await {
@@ -83,20 +97,24 @@ pub async fn serve(store: BlobStore, mut link: Link) {
 }
 
 async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::Result<()> {
-    let Some(bytes) = dir.bytes(&digest)? else { return send_message(link, &BlobResponse::NotFound).await };
-    send_message(link, &BlobResponse::Has { bytes }).await?;
-    send(dir, link, digest, 0, bytes).await?;
+    let Some(file) = super::dir::if_exists(transfer::open(dir, digest).await)? else {
+        return send_message(link, &BlobResponse::NotFound).await;
+    };
+    send_message(link, &BlobResponse::Has { bytes: file.bytes() }).await?;
+    // The peer asks all nodes at once, and closes this link if another was faster.
+    let BlobResponse::Send { from } = recv_response(link, FRAME_TIMEOUT).await? else {
+        return Err(bad("invalid request"));
+    };
+    send(&file, link, from).await?;
     // The peer closes the link once it has received everything.
     timeout(FRAME_TIMEOUT, link.recv()).await?.map(drop)
 }
 
-async fn send(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, from: u64, bytes: u64) -> io::Result<()> {
-    let mut at = from;
-    while at < bytes {
-        let count = (bytes - at).min(FRAME_BYTES as u64) as usize;
-        let (frame, _) = transfer::read(dir, digest, at, count, None).await?;
+async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<()> {
+    while at < file.bytes() {
+        let frame = transfer::read(file, at..file.bytes(), FRAME_BYTES).await?;
+        at += frame.len() as u64;
         timeout(FRAME_TIMEOUT, link.send(frame)).await??;
-        at += count as u64;
     }
     Ok(())
 }
@@ -112,10 +130,13 @@ pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
     let _ = timeout(BUSY_TIMEOUT, over).await;
 }
 
-async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64) -> io::Result<()> {
+async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
     let _pin = dir.pin(digest);
     wait_for_transfer(dir, &digest).await;
-    if dir.bytes(&digest)?.is_some() {
+    // A copy that has rotted since it was stored must not count towards a quorum.
+    let local = dir.clone();
+    let is_intact = transfer::blocking(move || local.is_intact(&digest));
+    if dir.bytes(&digest)?.is_some() && (is_repeat || matches!(is_intact.await, Ok(Some(true)))) {
         return send_message(link, &BlobResponse::Stored).await;
     }
     let from = dir.uploaded(OWNER, &digest);
@@ -139,22 +160,24 @@ async fn receive(
         if at >= bytes {
             return Ok(None);
         }
-        let frame = recv_frame(link).await?;
+        let frame = recv_frame(link).await.map_err(|_| UploadError::Cut)?;
         let at = at + frame.len() as u64;
         if frame.is_empty() || at > bytes { Err(UploadError::Cut) } else { Ok(Some((frame, (link, at)))) }
     });
     transfer::receive(dir, OWNER, digest, from, frames).await.map(drop)
 }
 
-async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64) -> io::Result<()> {
+async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
     let dir = store.dir().map_err(io::Error::other)?.clone();
     let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
-    send_message(&mut link, &BlobRequest::Put { digest, bytes }).await?;
+    send_message(&mut link, &BlobRequest::Put { digest, bytes, is_repeat }).await?;
     // A concurrent transfer of the same blob may delay the response.
     let first = recv_response(&mut link, BUSY_TIMEOUT + FRAME_TIMEOUT).await?;
     match first {
         BlobResponse::Stored => return Ok(()),
-        BlobResponse::Send { from } if from <= bytes => send(&dir, &mut link, digest, from, bytes).await?,
+        BlobResponse::Send { from } if from <= bytes => {
+            send(&transfer::open(&dir, digest).await?, &mut link, from).await?
+        }
         _ => return Err(bad("peer cannot accept the blob right now")),
     }
     match recv_response(&mut link, FRAME_TIMEOUT).await? {
@@ -170,8 +193,8 @@ async fn keep_pushing(
     (digest, bytes): (Digest, u64),
     outcomes: mpsc::Sender<(NodeId, Option<Instant>)>,
 ) {
-    loop {
-        let pushed = push(store.clone(), voter, digest, bytes).await;
+    for round in 0.. {
+        let pushed = push(store.clone(), voter, digest, bytes, round > 0).await;
         let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
         let confirmed = pushed.ok().map(|()| Instant::now());
         let is_wanted = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
@@ -190,10 +213,15 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let needed = voters.len() / 2 + 1;
     let (own, mut possible) = (usize::from(voters.contains(&node)), voters.len());
     let (sender, mut outcomes) = mpsc::channel(needed);
-    for voter in voters.into_iter().filter(|voter| *voter != node) {
+    for voter in voters.iter().copied().filter(|voter| *voter != node) {
         tokio::spawn(keep_pushing(store.clone(), voter, (digest, bytes), sender.clone()));
     }
     drop(sender);
+    let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
+    // A standby stays ready for promotion. Nobody waits for it.
+    for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
+        tokio::spawn(push(store.clone(), standby, digest, bytes, false));
+    }
     let mut confirmed: BTreeMap<NodeId, Option<Instant>> = BTreeMap::new();
     while own + confirmed.values().flatten().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < needed {
         let (voter, at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
@@ -206,38 +234,46 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     Ok(())
 }
 
-/// Fetches a blob from the first node that has it.
+/// Fetches a blob from the first node that offers it. A removed node is asked too, until it has left the Raft group.
 pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, BlobError> {
-    let (hub, dir) = (&store.hub, store.dir()?.clone());
-    let others: Vec<NodeId> =
-        hub.read(|w| w.cluster.members().map(|(id, _)| id).filter(|id| *id != hub.node()).collect());
-    let mut unreachable = 0;
-    for other in others {
-        wait_for_transfer(&dir, &digest).await;
+    let (hub, dir) = (&store.hub, store.dir()?);
+    let others = hub.log().status().members.into_iter().map(|member| member.node).filter(|node| *node != hub.node());
+    let (mut tries, mut unreachable) = (BTreeMap::from_iter(others.map(|node| (node, 0))), 0);
+    loop {
+        wait_for_transfer(dir, &digest).await;
         if let Some(bytes) = dir.bytes(&digest)? {
             return Ok(bytes);
         }
-        match fetch_from(store, &dir, other, digest).await {
-            Ok(Some(bytes)) => return Ok(bytes),
-            Ok(None) => {}
-            Err(error) => {
-                unreachable += 1;
-                tracing::debug!(%digest, from = %other, %error, "failed to fetch blob from peer");
+        unreachable += tries.extract_if(.., |_, count| *count == TRIES_MAX).count();
+        if tries.is_empty() {
+            return Err(BlobError::Missing { digest, unreachable });
+        }
+        let mut answers: FuturesUnordered<_> =
+            tries.keys().map(|&node| async move { (node, ask(store, node, digest).await) }).collect();
+        while let Some((node, answer)) = answers.next().await {
+            unreachable += usize::from(answer.is_err());
+            let Ok(Some((mut link, bytes))) = answer else {
+                tries.remove(&node);
+                continue;
+            };
+            answers.clear();
+            *tries.entry(node).or_default() += 1;
+            let from = dir.uploaded(OWNER, &digest).min(bytes);
+            if send_message(&mut link, &BlobResponse::Send { from }).await.is_ok() {
+                match receive(dir, &mut link, digest, from, bytes).await {
+                    Ok(()) => return Ok(bytes),
+                    Err(UploadError::Io(error)) => return Err(error.into()),
+                    Err(error) => tracing::debug!(%digest, from = %node, %error, "failed to fetch blob from peer"),
+                }
             }
         }
     }
-    // A concurrent transfer may have delivered it.
-    wait_for_transfer(&dir, &digest).await;
-    dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable })
 }
 
-async fn fetch_from(store: &BlobStore, dir: &Arc<BlobDir>, from: NodeId, digest: Digest) -> io::Result<Option<u64>> {
-    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(from, LinkKind::Blob)).await??;
+/// Returns a link on which a node will send a blob, and the blob's size, or `None` if the node does not have it.
+async fn ask(store: &BlobStore, node: NodeId, digest: Digest) -> io::Result<Option<(Link, u64)>> {
+    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(node, LinkKind::Blob)).await??;
     send_message(&mut link, &BlobRequest::Get { digest }).await?;
     let BlobResponse::Has { bytes } = recv_response(&mut link, FRAME_TIMEOUT).await? else { return Ok(None) };
-    match receive(dir, &mut link, digest, 0, bytes).await {
-        Ok(()) => Ok(Some(bytes)),
-        Err(UploadError::Io(error)) => Err(error),
-        Err(other) => Err(io::Error::other(other)),
-    }
+    Ok(Some((link, bytes)))
 }

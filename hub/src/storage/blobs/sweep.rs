@@ -4,11 +4,13 @@
 //! was down during a deletion or learnt of it from a snapshot.
 
 use super::{BlobDir, BlobStore, Bucket, SWEEP_GRACE};
+use super::{Owner, visit_all};
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use forge_event::Digest;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +30,20 @@ pub(super) async fn run(store: &BlobStore) {
     futures::join!(sweep_disk(&store.hub, dir), sweep_bucket(store, dir));
 }
 
+/// Errs on the side of `true`.
 fn is_known(hub: &Hub, digest: &Digest) -> bool {
-    hub.read(|world| world.tenants.blobs().bytes_of(digest).is_some())
+    !matches!(Owner::Cluster.bytes_of(hub, digest), Ok(None))
+}
+
+/// Returns those of the `candidates` that are certainly not recorded. A lookup would miss a record with a damaged key.
+fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<Digest>> {
+    if !candidates.is_empty() {
+        visit_all(&hub.read(Clone::clone), hub.retired(), |digest, _| {
+            candidates.remove(&digest);
+            Ok(())
+        })?;
+    }
+    Ok(if hub.retired().is_damaged() { BTreeSet::new() } else { candidates })
 }
 
 async fn sweep_disk(hub: &Hub, dir: &Arc<BlobDir>) {
@@ -46,19 +60,16 @@ async fn sweep_disk(hub: &Hub, dir: &Arc<BlobDir>) {
 /// Deletes unrecorded files and abandoned uploads, and returns how long it took to list them.
 async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     let (started, listed, reader) = (Instant::now(), dir.clone(), hub.clone());
-    let list = move || -> io::Result<Vec<Digest>> {
+    let list = move || {
         listed.remove_old_uploads(reader.clock().now())?;
-        Ok(listed.traces()?.into_iter().filter(|digest| !is_known(&reader, digest)).collect())
+        listed.strays(|digest| is_known(&reader, digest))
     };
-    let mut unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
+    let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
     let as_of = Instant::now();
     // This node may be lagging, so catch up before deleting anything.
     if unrecorded.is_empty() || hub.barrier().await.is_ok() {
         let (dir, hub) = (dir.clone(), hub.clone());
-        let remove = move || {
-            unrecorded.retain(|digest| !is_known(&hub, digest));
-            dir.remove_unpinned(&unrecorded, as_of)
-        };
+        let remove = move || dir.remove_unpinned(&Vec::from_iter(confirm(&hub, unrecorded)?), as_of);
         if let removed @ 1.. = spawn_blocking(remove).await.map_err(io::Error::other)?? {
             debug!(removed, "deleted unreferenced blobs from disk");
         }
@@ -93,12 +104,15 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
 /// Deletes unrecorded objects. Returns how long it took to list them, and whether there were none.
 async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), super::StoreError> {
     let started = Instant::now();
-    let unrecorded = bucket.list_unrecorded(|digest| is_known(hub, digest)).await?;
+    let mut unrecorded = bucket.list_unrecorded(|digest| is_known(hub, digest)).await?;
     let listing = started.elapsed();
     if unrecorded.is_empty() {
         return Ok((listing, true));
     }
     sleep(SWEEP_GRACE).await;
+    let (reader, listed) = (hub.clone(), unrecorded.iter().map(|(digest, _)| *digest).collect());
+    let confirmed = super::transfer::blocking(move || confirm(&reader, listed)).await?;
+    unrecorded.retain(|(digest, _)| confirmed.contains(digest));
     let hub = hub.clone();
     let removed = bucket.remove_unrecorded(unrecorded, &move |digest| is_recorded(hub.clone(), digest)).await?;
     debug!(removed, "deleted unreferenced blobs from the object store");

@@ -1,5 +1,6 @@
 //! Async streaming of local blobs. File I/O and hashing run on the blocking thread pool.
 
+use super::dir::BlobFile;
 use super::dir::Upload;
 use super::{BlobDir, UploadError};
 use crate::blocking::{block_on, spawn_blocking};
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use forge_event::Digest;
 use futures::{Stream, StreamExt};
 use std::io;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,23 +26,23 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 static UPLOADS: Semaphore = Semaphore::const_new(256);
 const UPLOAD_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads `count` bytes at offset `at`, feeding them to `hasher` if one is given.
-pub(super) async fn read(
-    dir: &Arc<BlobDir>,
-    digest: Digest,
-    at: u64,
-    count: usize,
-    mut hasher: Option<blake3::Hasher>,
-) -> io::Result<(Bytes, Option<blake3::Hasher>)> {
-    let dir = dir.clone();
-    let work = move || {
-        let buffer = dir.read(&digest, at, count)?;
-        if let Some(hasher) = &mut hasher {
-            hasher.update(&buffer);
-        }
-        Ok((Bytes::from(buffer), hasher))
-    };
+/// Runs file I/O on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Opens a local blob; see [`BlobFile`].
+pub(super) async fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<Arc<BlobFile>> {
+    let dir = dir.clone();
+    blocking(move || BlobFile::open(&dir, digest).map(Arc::new)).await
+}
+
+/// Reads and verifies the start of `range`, up to the next multiple of `step_bytes`.
+pub(super) async fn read(file: &Arc<BlobFile>, range: Range<u64>, step_bytes: u64) -> io::Result<Bytes> {
+    let (file, end) = (file.clone(), range.end.min((range.start + 1).next_multiple_of(step_bytes)));
+    blocking(move || file.read(range.start..end)).await
 }
 
 /// Receives a blob starting at offset `from` and returns its size. If `parts` fails, the upload can be resumed.
@@ -88,9 +90,9 @@ async fn write<T: Send + 'static>(
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
     let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
-    let (dir, owner) = (dir.clone(), owner.to_owned());
+    let (target, owner) = (dir.clone(), owner.to_owned());
     let writing = spawn_blocking(move || {
-        let mut upload = dir.upload(&owner, digest, from)?;
+        let mut upload = target.upload(&owner, digest, from)?;
         while let Some(part) = block_on(&Handle::current(), queue.recv()) {
             match part {
                 Some(bytes) => upload.append(&bytes)?,
@@ -118,6 +120,10 @@ async fn write<T: Send + 'static>(
     drop(to_disk);
     match writing.await.map_err(io::Error::other)? {
         Err(UploadError::Cut) => Err(failure),
+        Err(UploadError::Io(error)) => {
+            dir.report_failure(&error);
+            Err(error.into())
+        }
         written => written,
     }
 }

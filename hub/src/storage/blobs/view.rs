@@ -1,17 +1,20 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 
-use super::{BlobError, BlobStore, Reservation, StoreError, Writer};
+use super::Owner;
+use super::dir::BlobFile;
+use super::download::COPIES_MAX;
+use super::{BlobError, BlobStore, Reservation, Writer};
 use crate::blocking::block_on;
 use bytes::Bytes;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::{CommandError, Rejection};
+use forge_protocol::blocks::BLOCK_BYTES;
 use futures::TryStreamExt;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -25,6 +28,8 @@ const STORAGE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Maximum number of blobs that a view keeps open.
 const OPEN_MAX: usize = 8;
+/// Maximum number of blocks that it remembers as verified.
+const VERIFIED_MAX: usize = 32_768;
 
 /// A blocking view of one project's blobs that implements [`Blobs`].
 pub struct View<'h> {
@@ -38,13 +43,21 @@ pub struct View<'h> {
     /// How long to retry unreachable nodes or an unreachable object store.
     pub retry_for: Duration,
     /// The blobs that were opened last, oldest first.
-    open: RefCell<VecDeque<(Digest, File)>>,
+    open: RefCell<VecDeque<(Digest, BlobFile)>>,
+    /// The blocks that this view has verified. Adapters read the same block in many small parts.
+    verified: RefCell<BTreeSet<(Digest, u64)>>,
+    /// Whose blobs can be read. By default, the project's.
+    pub owner: Owner,
 }
 
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const OVER_QUOTA: &str = forge_event::ShardReportedFailed::OVER_QUOTA;
+
+fn unreadable(error: impl std::fmt::Display) -> Fault {
+    Fault::new(UNREADABLE, error.to_string())
+}
 
 fn unwritable(error: &BlobError) -> Fault {
     match error {
@@ -70,25 +83,49 @@ impl<'h> View<'h> {
         job: Option<JobId>,
     ) -> View<'h> {
         let retry_for = job.map_or(Duration::ZERO, |_| STORAGE_TIMEOUT);
-        View { store, runtime, stop, project, job, retry_for, open: RefCell::default() }
+        View {
+            store,
+            runtime,
+            stop,
+            project,
+            job,
+            retry_for,
+            open: RefCell::default(),
+            verified: RefCell::default(),
+            owner: Owner::Project(project),
+        }
     }
 
     /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
     fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self.store.hub.read(|w| w.tenants.blobs().get(self.project, digest).map(|blob| blob.bytes));
+        let bytes = self.owner.bytes_of(&self.store.hub, digest).map_err(unreadable)?;
         bytes.ok_or_else(|| Fault::new("blob-missing", format!("the project has no blob {digest}")))
     }
 
-    fn open_file(&self, digest: &Digest) -> Result<File, Fault> {
-        let dir = self.store.dir().map_err(|e| Fault::new("blob-missing", e.to_string()))?;
-        loop {
-            self.fetch(digest)?;
-            match File::open(dir.path(digest)) {
-                // The file has just been evicted from the cache.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && self.store.bucket().is_some() => {}
-                file => return file.map_err(|e| Fault::new(UNREADABLE, e.to_string())),
+    /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
+    fn read_local(&self, digest: &Digest, mut at: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+        let (mut open, mut verified) = (self.open.borrow_mut(), self.verified.borrow_mut());
+        let file = match open.iter().rposition(|(known, _)| known == digest).and_then(|at| open.remove(at)) {
+            Some((_, file)) => file,
+            None => BlobFile::open(self.store.dir().map_err(io::Error::other)?, *digest)?,
+        };
+        while !buffer.is_empty() {
+            let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - at % BLOCK_BYTES) as usize));
+            let (block, end) = ((*digest, at / BLOCK_BYTES), at.saturating_add(part.len() as u64));
+            if !verified.contains(&block) || file.read_again(at, part).is_err() {
+                part.copy_from_slice(&file.read(at..end)?);
+                if verified.len() == VERIFIED_MAX {
+                    verified.clear();
+                }
+                verified.insert(block);
             }
+            (at, buffer) = (end, rest);
         }
+        if open.len() == OPEN_MAX {
+            open.pop_front();
+        }
+        open.push_back((*digest, file));
+        Ok(())
     }
 
     /// Runs a blob operation, retrying transient errors. An effect stops once a new leader is going to redo it anyway.
@@ -109,27 +146,19 @@ impl<'h> View<'h> {
         })
     }
 
-    /// Reads from the header of a large blob. Returns `false` if the blob must be fetched and verified instead.
+    /// Reads from the header of a large blob. Returns `false` if the blob must be fetched instead.
     fn read_head(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<bool, BlobError> {
         let end = first.saturating_add(buffer.len() as u64);
-        let (Some(bucket), Some(bytes)) = (self.store.bucket(), self.recorded_bytes(digest)) else { return Ok(false) };
+        let Some(bytes) = self.recorded_bytes(digest) else { return Ok(false) };
         if buffer.is_empty() || end > HEAD_BYTES_MAX || bytes < LARGE_BYTES_MIN {
             return Ok(false);
         }
-        if self.store.dir()?.bytes(digest)?.is_some() {
-            return Ok(false);
-        }
-        let read = async || {
-            let parts = bucket.read(*digest, Some((first, end - 1)), bytes).await;
-            match parts {
-                Err(StoreError::Missing) => Ok(None),
-                parts => Ok(Some(parts?.try_collect::<Vec<Bytes>>().await?.concat())),
-            }
+        let read = async || match self.store.read_from_bucket(*digest, first..end, bytes).await? {
+            Some(parts) => Ok(parts.try_collect::<Vec<Bytes>>().await.ok().map(|parts| parts.concat())),
+            None => Ok(None),
         };
         let Some(read) = self.retry(read)? else { return Ok(false) };
-        if read.len() != buffer.len() {
-            return Err(StoreError::Damaged.into());
-        }
+
         buffer.copy_from_slice(&read);
         Ok(true)
     }
@@ -142,7 +171,10 @@ impl<'h> View<'h> {
         parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
     ) -> Result<(Digest, u64), Fault> {
         let dir = self.store.dir().map_err(|e| unwritable(&e))?;
-        let failed = |error: io::Error| unwritable(&error.into());
+        let failed = |error: io::Error| {
+            dir.report_failure(&error);
+            unwritable(&error.into())
+        };
         let mut blob = dir.create().map_err(failed)?;
         let (part, fault) = loop {
             let Some(part) = parts.next().transpose()? else { return blob.finish().map_err(failed) };
@@ -167,7 +199,7 @@ impl<'h> View<'h> {
         Err(fault)
     }
 
-    /// Stores the concatenation of `parts` as if `key` had uploaded it under `name`, and returns its digest.
+    /// Stores the concatenation of `parts` as if `key` had uploaded it implicitly under `name`, and returns its digest.
     ///
     /// # Errors
     /// As for [`Blobs::put`].
@@ -182,7 +214,8 @@ impl<'h> View<'h> {
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
         let name = forge_api::file::sanitize(name);
         let media_type = forge_api::file::media_type(None, name.as_deref());
-        let blob = BlobRecorded { project, digest, bytes, name, media_type, ..BlobRecorded::default() };
+        let blob =
+            BlobRecorded { project, digest, bytes, name, media_type, is_implicit: true, ..BlobRecorded::default() };
         let by = Some(RequestOrigin { key: Some(key), ..RequestOrigin::default() });
         self.retry(async || self.store.record(by, blob.clone()).await).map_err(|e| unwritable(&e))?;
         Ok(digest)
@@ -200,7 +233,7 @@ impl<'h> View<'h> {
             Ok(None) => {
                 let need = async || self.store.fetch(*digest).await;
                 self.retry(need).map_err(|error| match error {
-                    BlobError::Missing { unreachable: 0, .. } => Fault::new("blob-missing", error.to_string()),
+                    BlobError::Missing { unreachable: 0, .. } => Fault::new("blob-lost", error.to_string()),
                     other => Fault::new(UNREADABLE, other.to_string()),
                 })
             }
@@ -211,31 +244,23 @@ impl<'h> View<'h> {
 
 impl Blobs for View<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self.owned_bytes(digest)?;
-        if bytes >= LARGE_BYTES_MIN && self.store.bucket().is_some() { Ok(bytes) } else { self.fetch(digest) }
-    }
-
-    fn stat(&self, digest: &Digest) -> Result<u64, Fault> {
         self.owned_bytes(digest)
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
-        let mut open = self.open.borrow_mut();
-        let at = match open.iter().rposition(|(known, _)| known == digest) {
-            Some(at) => at,
-            None => {
-                self.owned_bytes(digest)?;
-                if self.read_head(digest, first, buffer).map_err(|e| Fault::new(UNREADABLE, e.to_string()))? {
-                    return Ok(());
-                }
-                if open.len() == OPEN_MAX {
-                    open.pop_front();
-                }
-                open.push_back((*digest, self.open_file(digest)?));
-                open.len() - 1
+        if self.open.borrow().iter().all(|(known, _)| known != digest) {
+            self.owned_bytes(digest)?;
+            if self.read_head(digest, first, buffer).map_err(unreadable)? {
+                return Ok(());
             }
-        };
-        open[at].1.read_exact_at(buffer, first).map_err(|e| Fault::new(UNREADABLE, e.to_string()))
+        }
+        for _ in 0..COPIES_MAX {
+            match self.read_local(digest, first, buffer) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => self.fetch(digest)?,
+                read => return read.map_err(unreadable),
+            };
+        }
+        self.read_local(digest, first, buffer).map_err(unreadable)
     }
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {

@@ -1,6 +1,7 @@
 //! Gauges for this node's Raft state, disk and memory.
 
 use super::readings::Readings;
+use crate::handle::BlobHealth;
 use crate::handle::Hub;
 use forge_event::Digest;
 use forge_log::Status;
@@ -12,6 +13,8 @@ pub(super) struct NodeState<'a> {
     pub cluster: Digest,
     pub status: Status,
     pub has_leader: bool,
+    pub blobs: BlobHealth,
+    pub has_damaged_records: bool,
     /// Index of the last applied event.
     pub applied: u64,
     pub dir: Option<&'a Path>,
@@ -22,6 +25,8 @@ impl<'a> NodeState<'a> {
         NodeState {
             cluster: hub.cluster(),
             status: hub.log().status(),
+            blobs: hub.blob_health(),
+            has_damaged_records: hub.retired().is_damaged(),
             has_leader: hub.working_leader().is_some(),
             applied: hub.read(|world| world.head.events),
             dir,
@@ -35,6 +40,7 @@ impl<'a> NodeState<'a> {
         let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
         self.add_log(&mut all);
+        self.add_files(&mut all);
         if let Some((free, used)) = self.dir.and_then(disk) {
             all.add("forge_disk_free_bytes", "Free space on the disk that holds the data directory", free);
             all.add("forge_disk_used_bytes", "Used space on the disk that holds the data directory", used);
@@ -43,6 +49,19 @@ impl<'a> NodeState<'a> {
             all.add("process_resident_memory_bytes", "Resident memory of the process", bytes);
         }
         all
+    }
+
+    fn add_files(&self, all: &mut Readings) {
+        let BlobHealth { missing_count, missing_bytes, lost_count, ref error, .. } = self.blobs;
+        all.add(
+            "forge_blobs_missing",
+            "Number of blobs that this node has yet to copy from its peers",
+            missing_count as f64,
+        );
+        all.add("forge_blobs_missing_bytes", "Size of the blobs that this node has yet to copy", missing_bytes as f64);
+        all.add("forge_blobs_lost", "Number of blobs of which no node has an intact copy", lost_count as f64);
+        let help = "1 if this node cannot store or read blobs, or its records of finished jobs are damaged";
+        all.add("forge_files_degraded", help, f64::from(error.is_some() || self.has_damaged_records));
     }
 
     fn add_log(&self, all: &mut Readings) {

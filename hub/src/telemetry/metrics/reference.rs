@@ -28,6 +28,8 @@ fn sample(with_cluster: bool) -> String {
         stalled_ms: 0,
     };
     let node = NodeState {
+        blobs: Default::default(),
+        has_damaged_records: false,
         cluster: Digest::of(b"a cluster"),
         status: Status {
             node: NodeId(1),

@@ -231,6 +231,7 @@ pub fn events() -> Vec<Event> {
             name: Some("eofs.npy".into()),
             media_type: None,
             is_reused: true,
+            is_implicit: true,
         }
         .into(),
         BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),

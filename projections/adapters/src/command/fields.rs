@@ -92,7 +92,7 @@ pub fn describe() -> Kind {
             json!([]),
             "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
         ),
-        optional("inputs", Type::Blob, "A JSON manifest of the files that appear, read-only, in each task's folder."),
+        optional("inputs", Type::Blob, "A JSON manifest of the files that appear in each task's folder."),
         with_default(
             "file_parameters",
             list(name(), 0..=PARAMETERS_MAX),
@@ -104,6 +104,17 @@ pub fn describe() -> Kind {
             list(pattern(), 0..=PATTERNS_MAX),
             json!([]),
             "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
+        ),
+        with_default(
+            "optional_outputs",
+            list(pattern(), 0..=PATTERNS_MAX),
+            json!([]),
+            "Like `outputs`, but a task need not produce them.",
+        ),
+        optional(
+            "stdout",
+            pattern(),
+            "An output file that receives all of stdout, in place of the log. It may contain placeholders.",
         ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
         with_default(

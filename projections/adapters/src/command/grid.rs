@@ -147,10 +147,14 @@ pub(super) fn check(
         faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
     }
     (0..spec.file_parameters.len()).for_each(|at| checker.check_file_parameter(at, files, &mut faults));
-    let is_distinct = (0..spec.outputs.len()).map(|at| checker.check_output(at, &mut faults) == Some(true)).collect();
+    let is_distinct =
+        (0..spec.all_outputs().count()).map(|at| checker.check_output(at, &mut faults) == Some(true)).collect();
     let first = checker.first_task();
     let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
-    if let Err(detail) = check_globs(&Vec::from_iter(spec.outputs.iter().filter_map(pattern))) {
+    if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
+        faults.add("/spec/stdout", "out-of-range", format!("`{glob}` is a glob"), "name one file");
+    }
+    if let Err(detail) = check_globs(&Vec::from_iter(spec.all_outputs().filter_map(pattern))) {
         faults.add("/spec/outputs", "globs-too-long", detail, "use fewer or shorter globs, or name their folder");
     }
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
@@ -226,8 +230,9 @@ impl Checker<'_> {
     /// Checks that an output pattern is a safe path, varying one axis at a time from the first task. Returns whether it
     /// differs between all rows of every axis.
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
-        let pointer = format!("/spec/outputs/{at}");
-        let output = known(OutputTemplate::parse(&self.spec.outputs[at], &self.grid.names), &pointer, faults)?;
+        let pointer = self.spec.output_pointer(at);
+        let output =
+            known(OutputTemplate::parse(self.spec.all_outputs().nth(at)?, &self.grid.names), &pointer, faults)?;
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
             Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),
             Err((text, why)) => {

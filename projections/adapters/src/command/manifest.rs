@@ -1,78 +1,172 @@
 //! The manifest of a job's input files.
 
-use super::path::{below, check_path, collision};
-use crate::faults::{FileFault, excerpt};
+use super::path::below;
+use super::tree::{self, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TREE_FACTOR};
+use crate::faults::FileFault;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, MemoryCause};
+use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of input files of a job, including the outputs of the jobs that it runs after.
-pub const INPUTS_MAX: usize = 100_000;
-/// Maximum size of a manifest.
-pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
-/// Memory per byte of a manifest, for its text, its entries and their encoding.
-pub(super) const MANIFEST_FACTOR: u64 = 6;
 pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use smaller tables or fewer input files" };
 
-/// An entry of the manifest, which is a JSON array of these.
+/// An entry of a job's input tree, and how tasks get it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct InputFile {
-    /// Relative to the task's folder; see [`check_path`].
-    pub path: String,
-    /// The blob that contains the file. It is not read, and need not exist, if the file is empty.
-    pub digest: Digest,
-    /// Where in the blob the file starts.
-    #[serde(default)]
-    pub offset: u64,
-    pub bytes: u64,
-    #[serde(default)]
-    pub executable: bool,
-    /// Whether every task gets the file, as opposed to only those that name it in a file parameter.
-    #[serde(default = "yes")]
-    pub shared: bool,
+    pub entry: TreeEntry,
+    /// Whether every task gets it, as opposed to only those that name it in a file parameter.
+    pub is_shared: bool,
+    /// Whether each task gets a private copy, which it may change.
+    pub is_writable: bool,
 }
 
-fn yes() -> bool {
-    true
+impl From<TreeEntry> for InputFile {
+    fn from(entry: TreeEntry) -> InputFile {
+        InputFile { entry, is_shared: true, is_writable: false }
+    }
+}
+
+/// An [`InputFile`] in a manifest, which is a JSON array of these. `hub/docs/reference/files.md` describes the fields.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Listed {
+    path: String,
+    #[serde(skip_serializing_if = "is_default")]
+    r#type: ListedType,
+    #[serde(skip_serializing_if = "is_default")]
+    digest: Option<Digest>,
+    #[serde(skip_serializing_if = "is_default")]
+    bytes: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    blob: Option<Digest>,
+    #[serde(skip_serializing_if = "is_default")]
+    offset: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    executable: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    target: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    mtime_ns: Option<i64>,
+    #[serde(skip_serializing_if = "is_default")]
+    shared: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    writable: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ListedType {
+    #[default]
+    File,
+    Folder,
+    Link,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Lets the parser convert each entry as it is read, and say where an invalid one is.
+#[derive(Deserialize)]
+#[serde(try_from = "Listed")]
+struct Parsed(InputFile);
+
+impl TryFrom<Listed> for Parsed {
+    type Error = &'static str;
+
+    fn try_from(listed: Listed) -> Result<Parsed, &'static str> {
+        let Listed { path, blob, offset, executable: is_executable, mtime_ns, .. } = listed;
+        let kind = match (listed.r#type, listed.digest, listed.bytes, listed.target) {
+            (ListedType::File, Some(digest), Some(bytes), None) => EntryKind::File {
+                digest,
+                is_executable,
+                stored: Slice { digest: blob.unwrap_or(digest), offset, bytes },
+            },
+            (ListedType::Folder, None, None, None) => EntryKind::Folder,
+            (ListedType::Link, None, None, Some(target)) => EntryKind::Link { target },
+            _ => return Err("a file has `digest` and `bytes`, a link has `target`, and a folder has none of them"),
+        };
+        let entry = TreeEntry { path, kind, mtime_ns };
+        Ok(Parsed(InputFile { entry, is_shared: listed.shared.unwrap_or(true), is_writable: listed.writable }))
+    }
+}
+
+impl From<&InputFile> for Listed {
+    fn from(file: &InputFile) -> Listed {
+        let (TreeEntry { path, kind, mtime_ns }, shared) = (file.entry.clone(), (!file.is_shared).then_some(false));
+        let listed = Listed { path, mtime_ns, shared, writable: file.is_writable, ..Listed::default() };
+        match kind {
+            EntryKind::File { digest, is_executable: executable, stored: Slice { digest: blob, offset, bytes } } => {
+                let blob = (blob != digest && bytes > 0).then_some(blob);
+                Listed { digest: Some(digest), bytes: Some(bytes), blob, offset, executable, ..listed }
+            }
+            EntryKind::Folder => Listed { r#type: ListedType::Folder, ..listed },
+            EntryKind::Link { target } => Listed { r#type: ListedType::Link, target: Some(target), ..listed },
+        }
+    }
+}
+
+/// Returns the manifest of these files.
+pub fn encode(files: &[InputFile]) -> Vec<u8> {
+    serde_json::to_vec(&Vec::from_iter(files.iter().map(Listed::from))).expect("a manifest serializes to JSON")
+}
+
+/// Parses a manifest without validating its paths.
+///
+/// # Errors
+/// If it is malformed.
+pub fn decode(text: &[u8]) -> serde_json::Result<Vec<InputFile>> {
+    serde_json::from_slice(text).map(|files: Vec<Parsed>| files.into_iter().map(|Parsed(file)| file).collect())
+}
+
+/// Reads and validates a manifest, and returns its files sorted by path.
+///
+/// # Errors
+/// Any error from `blobs`, or what is wrong with the manifest.
+pub fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, Fault> {
+    reserve(digest, blobs)?;
+    Ok(sorted(read(digest, blobs)?)?)
 }
 
 impl InputFile {
-    pub(super) fn path(&self) -> &str {
-        &self.path
+    pub fn path(&self) -> &str {
+        &self.entry.path
     }
 
     /// Checks that the file lies within a blob of the project.
     pub(crate) fn check_blob(&self, blobs: &dyn Blobs) -> Result<(), FileFault> {
-        if self.bytes == 0 {
+        let EntryKind::File { digest: own, stored: Slice { digest, offset, bytes: bytes @ 1.. }, .. } =
+            &self.entry.kind
+        else {
             return Ok(());
-        }
-        let InputFile { path, digest, offset, bytes, .. } = self;
-        let size = blobs.stat(digest).map_err(|Fault { code, detail }| {
+        };
+        let path = self.path();
+        let size = blobs.bytes(digest).map_err(|Fault { code, detail }| {
             FileFault::new(code, format!("input `{path}`: {detail}"), "upload the file before submitting the job")
         })?;
-        if offset.checked_add(*bytes).is_some_and(|end| end <= size) {
+        if offset.checked_add(*bytes).is_some_and(|end| end <= size) && (own == digest) == (*bytes == size) {
             return Ok(());
         }
-        let detail = format!("input `{path}` has {bytes} bytes at offset {offset}, but its blob has only {size}");
-        Err(FileFault::new("out-of-range", detail, "correct `bytes` and `offset` in the manifest"))
+        let detail =
+            format!("input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {size}");
+        Err(FileFault::new("out-of-range", detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
     }
 }
 
 /// Reserves the memory to [`read`] a manifest.
 pub(crate) fn reserve(digest: &Digest, blobs: &dyn Blobs) -> Result<(), Fault> {
-    blobs.reserve(MANIFEST_FACTOR * blobs.stat(digest)?.min(MANIFEST_BYTES_MAX), FILES)
+    blobs.reserve(TREE_FACTOR * blobs.bytes(digest)?.min(TREE_BYTES_MAX), FILES)
 }
 
 /// Reads a manifest without validating its entries.
 pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, FileFault> {
-    let text = blobs.whole(digest, MANIFEST_BYTES_MAX).map_err(|Fault { code, detail }| {
-        FileFault::new(code, detail, "upload a manifest of at most 32 MiB; put many small files into an archive")
+    let text = blobs.whole(digest, TREE_BYTES_MAX).map_err(|Fault { code, detail }| {
+        FileFault::new(code, detail, "upload a manifest of at most 48 MiB; put many small files into an archive")
     })?;
-    serde_json::from_slice(&text).map_err(|error| {
+    decode(&text).map_err(|error| {
         let fix = r#"use a JSON array of objects such as {"path": "sim.py", "digest": "blake3:…", "bytes": 120}"#;
         FileFault::new("bad-manifest", format!("invalid manifest: {error:.200}", error = format!("{error}")), fix)
     })
@@ -80,23 +174,21 @@ pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>,
 
 /// Sorts files by path, and checks that all of them can be created in one folder.
 pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFault> {
-    if files.len() > INPUTS_MAX {
-        let detail = format!("{} input files exceed the limit of {INPUTS_MAX}", files.len());
+    if files.len() > TREE_ENTRIES_MAX {
+        let detail = format!("{} input files exceed the limit of {TREE_ENTRIES_MAX}", files.len());
         return Err(FileFault::new("too-many-inputs", detail, "put small files into an archive"));
     }
-    for InputFile { path, .. } in &files {
-        check_path(path).map_err(|why| {
-            let detail = format!("input path {:?} {why}", excerpt(path));
-            FileFault::new("unsafe-path", detail, "use a path inside the task's folder, such as `data/a.csv`")
-        })?;
-    }
-    files.sort_by(|a, b| a.path.cmp(&b.path));
-    let detail = match collision(&files, InputFile::path) {
-        None => return Ok(files),
-        Some((a, b)) if a.path == b.path => format!("two inputs have the path `{}`", a.path),
-        Some((a, b)) => format!("input `{}` is a file, but `{}` needs it to be a folder", a.path, b.path),
+    files.sort_by(|a, b| a.path().cmp(b.path()));
+    // Trees that are merged may have the same empty folder, or fill each other's.
+    files.dedup_by(|a, b| {
+        a.path() == b.path() && a.entry.kind == EntryKind::Folder && b.entry.kind == EntryKind::Folder
+    });
+    let is_needed = |file: &InputFile| {
+        file.entry.kind != EntryKind::Folder || below(&files, file.path(), InputFile::path).is_empty()
     };
-    Err(FileFault::new("path-collision", detail, "give each input its own path"))
+    let mut needed = Vec::from_iter(files.iter().map(is_needed)).into_iter();
+    files.retain(|_| needed.next() == Some(true));
+    tree::check(&files, |file| &file.entry).map(|()| files)
 }
 
 /// Returns the file with this path, or the files in the folder with this path. `files` must be [`sorted`].

@@ -6,8 +6,9 @@
 
 pub(crate) mod fields;
 mod grid;
-pub(crate) mod manifest;
+pub mod manifest;
 mod options;
+mod outputs;
 mod path;
 mod pattern;
 mod plan;
@@ -18,24 +19,25 @@ mod table;
 mod task_result;
 mod tasks;
 mod template;
+mod tree;
 pub mod verify;
 
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
+pub use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
 pub use grid::Grid;
-pub use manifest::{INPUTS_MAX, InputFile, MANIFEST_BYTES_MAX};
+pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions};
-pub use path::{PATH_BYTES_MAX, check_path, collision};
+pub use outputs::Outputs;
+pub use path::{PATH_BYTES_MAX, check_path, collision, resolve_link};
 pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
-pub use task_result::{
-    FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, OUTPUT_PATHS_BYTES_MAX, OUTPUTS_MAX, Outcome, Output, Slice,
-    TaskResult, TaskValue, fields_of, outputs_fit,
-};
+pub use task_result::{FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of};
 pub(crate) use tasks::task_seed;
 pub use tasks::{Parameter, Tasks, number};
+pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
 
 use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
@@ -46,7 +48,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobFile, JobProgress, Metadata, Plan, PlanHints,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
     SpecFault, TaskOutcome, TaskVerdict, UploadLimit,
 };
 use result::{CommandResult, Counter};
@@ -57,6 +59,8 @@ use tasks::PlanHead;
 pub const KIND: &str = "command";
 /// Maximum total size of a task's output files. The project's blob quota applies as well.
 pub const OUTPUT_BYTES_MAX: u64 = 1 << 40;
+/// Maximum number of blobs for those files. An agent packs them so that this is enough.
+const OUTPUT_BLOBS_MAX: u64 = 40_000;
 /// Maximum size of a pack of other tasks' logs and outputs that an agent may upload under one task's lease.
 pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
@@ -69,7 +73,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        2
+        3
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -121,7 +125,12 @@ impl Adapter for Command {
     fn is_permanent(&self, code: &str) -> bool {
         matches!(
             code,
-            "program-not-found" | "interpreter-not-found" | "arguments-too-long" | "globs-too-long" | "unsafe-path"
+            "program-not-found"
+                | "interpreter-not-found"
+                | "arguments-too-long"
+                | "globs-too-long"
+                | "unsafe-path"
+                | "input-mismatch"
         )
     }
 
@@ -133,18 +142,10 @@ impl Adapter for Command {
         &self,
         spec: &[u8],
         _hints: PlanHints,
-        files: &[JobFile],
+        files: &[TreeEntry],
         blobs: &dyn Blobs,
     ) -> Result<Plan, Fault> {
-        let input = |JobFile { path, digest, offset, bytes, is_executable }| InputFile {
-            path,
-            digest,
-            offset,
-            bytes,
-            executable: is_executable,
-            shared: true,
-        };
-        plan::plan(spec, files.iter().cloned().map(input).collect(), blobs)
+        plan::plan(spec, files.iter().cloned().map(InputFile::from).collect(), blobs)
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
@@ -161,7 +162,7 @@ impl Adapter for Command {
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
         let PlanHead { log_limit, has_outputs, .. } = PlanHead::of(plan);
-        let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX, OUTPUTS_MAX as u64) } else { (0, 0) };
+        let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
         // The two logs and a pack.
         UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
     }

@@ -1,5 +1,8 @@
 //! The paths of inputs and outputs, which must stay inside the folder that they are joined to.
 
+use alloc::string::String;
+use alloc::vec::Vec;
+
 /// Maximum length of a path.
 pub const PATH_BYTES_MAX: usize = 1024;
 /// Maximum length of one component, as on most file systems.
@@ -21,6 +24,33 @@ pub fn check_path(path: &str) -> Result<(), &'static str> {
         () if components().any(|name| name.len() > COMPONENT_BYTES_MAX) => "has a component longer than 255 bytes",
         () => return Ok(()),
     })
+}
+
+/// Returns the path that a link at `path` points to, which is empty for the root, or `None` if it may be outside the tree.
+///
+/// `..` is accepted only at the start of a target. After a name, which may be another link, it could lead anywhere.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::command::resolve_link;
+///
+/// assert_eq!(resolve_link("run/best/model", "../step100/").as_deref(), Some("run/step100"));
+/// for target in ["/etc", "../../..", "up/..", ""] {
+///     assert_eq!(resolve_link("run/best/model", target), None);
+/// }
+/// ```
+pub fn resolve_link(path: &str, target: &str) -> Option<String> {
+    if target.is_empty() || target.starts_with('/') || target.len() > PATH_BYTES_MAX {
+        return None;
+    }
+    let mut resolved: Vec<&str> = path.split('/').collect();
+    resolved.pop();
+    let mut names = target.split('/').filter(|name| !matches!(*name, "" | ".")).peekable();
+    while names.next_if_eq(&"..").is_some() {
+        resolved.pop()?;
+    }
+    resolved.extend(names);
+    Some(resolved.join("/")).filter(|path| path.is_empty() || check_path(path).is_ok())
 }
 
 /// Returns two files that cannot both exist: they have the same path, or the first is a folder of the second.

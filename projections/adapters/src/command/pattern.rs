@@ -62,6 +62,13 @@ impl Pattern {
         self.tokens.iter().any(|token| !matches!(token, Token::Char(_)))
     }
 
+    /// Returns the innermost folder that every match is in, which is empty for the root.
+    pub fn folder(&self) -> &str {
+        let literal =
+            self.tokens.iter().map_while(|token| if let Token::Char(c) = token { Some(c.len_utf8()) } else { None });
+        self.text[..literal.sum()].rsplit_once('/').map_or("", |(folder, _)| folder)
+    }
+
     /// Returns whether the pattern matches this path or one of the folders that it is in.
     pub fn matches(&self, path: &str) -> bool {
         if !self.is_glob() {

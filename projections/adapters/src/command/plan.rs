@@ -2,14 +2,15 @@
 //!
 //! The blob has each table's text followed by the offsets of its rows, and then the encoded program.
 
+use super::Slice;
 use super::fields::TASKS_MAX;
 use super::grid;
-use super::manifest::{self, FILES, InputFile, MANIFEST_BYTES_MAX, MANIFEST_FACTOR};
+use super::manifest::{self, FILES, InputFile};
 use super::program::Stored;
 use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
-use super::task_result::Slice;
 use super::tasks::{Layout, PlanHead};
+use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
 use crate::canonical::{canonical, parse_checked};
 use crate::encoding::encode;
 use crate::faults::{Faults, FileFault};
@@ -84,15 +85,14 @@ impl Checked {
     /// Reads the spec's tables and manifest, and adds `more` to the latter.
     fn read(spec: &Spec, more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
         // A blob that is missing is reported when it is read.
-        let size = |digest: Digest| blobs.stat(&digest).unwrap_or(0);
+        let size = |digest: Digest| blobs.bytes(&digest).unwrap_or(0);
         let table_bytes = spec.tables().map(size).fold(0, u64::saturating_add);
         check_table_bytes(table_bytes)?;
-        let listed_bytes = spec.inputs.map_or(0, size).min(MANIFEST_BYTES_MAX);
-        let more_bytes: usize = more.iter().map(|file| size_of::<InputFile>() + file.path.len()).sum();
+        let listed_bytes = spec.inputs.map_or(0, size).min(TREE_BYTES_MAX);
+        let more_bytes: usize = more.iter().map(|file| size_of::<InputFile>() + file.path().len()).sum();
         // A table needs its text twice and its offsets, and the longest one a hash for each row.
-        let bytes = 4 * table_bytes
-            + 12 * (table_bytes / 2).min(TASKS_MAX)
-            + MANIFEST_FACTOR * (listed_bytes + more_bytes as u64);
+        let bytes =
+            4 * table_bytes + 12 * (table_bytes / 2).min(TASKS_MAX) + TREE_FACTOR * (listed_bytes + more_bytes as u64);
         blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
 
         let files =
@@ -126,7 +126,7 @@ pub(super) fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<Spe
 pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
     manifest::reserve(digest, blobs)?;
     let files = manifest::read(digest, blobs)?;
-    let digests: BTreeSet<Digest> = files.iter().filter(|file| file.bytes > 0).map(|file| file.digest).collect();
+    let digests: BTreeSet<Digest> = files.iter().filter_map(|file| Some(file.entry.stored()?.digest)).collect();
     Ok(digests.into_iter().collect())
 }
 
@@ -160,6 +160,11 @@ pub fn plan(spec: &[u8], more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Plan
     });
     let (digest, _) = blobs.put(&mut parts.chain([program]).map(Ok))?;
     let program = Slice { digest, offset, bytes };
-    let head = PlanHead { program, tasks, log_limit: spec.options.log_limit, has_outputs: !spec.outputs.is_empty() };
+    let head = PlanHead {
+        program,
+        tasks,
+        log_limit: spec.options.log_limit,
+        has_outputs: spec.all_outputs().next().is_some(),
+    };
     Ok(Plan { shard_count: tasks, body: encode(&(head, layout)), last: true })
 }

@@ -1,9 +1,9 @@
 //! What an agent runs: the payload of a shard, the program that all tasks of a job share, and one task's invocation.
 
+use super::Slice;
 use super::manifest::{self, InputFile};
 use super::pattern::Pattern;
 use super::spec::Spec;
-use super::task_result::Slice;
 use super::tasks::{Layout, Tasks};
 use super::template::Template;
 use crate::encoding;
@@ -53,6 +53,8 @@ pub struct Program {
     /// In the order of the spec's `env`.
     env: Vec<Template>,
     shared: Vec<InputFile>,
+    /// Of which every task gets its own copy.
+    copied: Vec<InputFile>,
     unshared: Vec<InputFile>,
 }
 
@@ -67,7 +69,12 @@ pub struct Invocation {
     pub env: Vec<(String, String)>,
     /// The files that the task gets on top of the [`Program::shared_inputs`], sorted by path.
     pub inputs: Vec<InputFile>,
+    /// In the order of [`Spec::all_outputs`].
     pub outputs: Vec<Pattern>,
+    /// How many of the `outputs` are not optional.
+    pub required_count: usize,
+    /// The file that receives stdout.
+    pub stdout: Option<String>,
 }
 
 impl Program {
@@ -90,8 +97,10 @@ impl Program {
             let argv = tasks.spec().argv.iter().map(parse).collect::<Option<_>>()?;
             let env = tasks.spec().env.values().map(parse).collect::<Option<_>>()?;
             // An agent creates these paths, so it does not take the hub's word for them.
-            let (shared, unshared) = manifest::sorted(files).ok()?.into_iter().partition(|file| file.shared);
-            Some(Program { tasks, argv, env, shared, unshared })
+            let (shared, unshared): (Vec<_>, _) =
+                manifest::sorted(files).ok()?.into_iter().partition(|file| file.is_shared);
+            let (copied, shared) = shared.into_iter().partition(|file| file.is_writable);
+            Some(Program { tasks, argv, env, shared, copied, unshared })
         };
         decode().ok_or_else(invalid)
     }
@@ -100,7 +109,11 @@ impl Program {
         self.tasks.spec()
     }
 
-    /// Returns the files that every task gets, sorted by path. Their paths are safe, and collide with no other input.
+    pub fn task_count(&self) -> u64 {
+        self.tasks.count()
+    }
+
+    /// Returns the read-only files that every task gets, sorted by path. Their paths are safe, and collide with no other input.
     pub fn shared_inputs(&self) -> &[InputFile] {
         &self.shared
     }
@@ -124,7 +137,7 @@ impl Program {
         let argv = self.argv.iter().map(&mut render).collect::<Result<_, _>>()?;
         let variables = self.env.iter().map(&mut render).collect::<Result<Vec<_>, _>>()?;
         let mut env: Vec<(String, String)> = spec.env.keys().cloned().zip(variables).collect();
-        let (mut inputs, mut seed) = (Vec::new(), values.seed.to_string());
+        let (mut inputs, mut seed) = (self.copied.clone(), values.seed.to_string());
         for (parameter, value) in self.tasks.parameters().iter().zip(&values.parameters) {
             env.push((format!("FORGE_PARAM_{}", parameter.name), value.clone()));
             if spec.file_parameters.contains(&parameter.name) {
@@ -136,8 +149,18 @@ impl Program {
             }
         }
         env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
-        inputs.sort_by(|a, b| a.path.cmp(&b.path));
+        inputs.sort_by(|a, b| a.path().cmp(b.path()));
         inputs.dedup();
-        Ok(Invocation { task, argv, env, inputs, outputs: self.tasks.patterns(&values)? })
+        let outputs = self.tasks.patterns(&values)?;
+        let stdout = spec.stdout.as_ref().map(|_| outputs[spec.outputs.len()].to_string());
+        Ok(Invocation {
+            task,
+            argv,
+            env,
+            inputs,
+            required_count: outputs.len() - spec.optional_outputs.len(),
+            outputs,
+            stdout,
+        })
     }
 }

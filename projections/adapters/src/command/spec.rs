@@ -17,10 +17,12 @@ pub struct Spec {
     pub argv: Vec<String>,
     /// The job has one task for each combination of rows. The last axis varies fastest.
     pub each: Vec<Axis>,
-    /// A JSON array of [`InputFile`](super::InputFile)s.
+    /// A [`manifest`](super::manifest).
     pub inputs: Option<Digest>,
     pub file_parameters: Vec<String>,
     pub outputs: Vec<String>,
+    pub optional_outputs: Vec<String>,
+    pub stdout: Option<String>,
     pub env: BTreeMap<String, String>,
     pub deterministic: bool,
     pub seed: u64,
@@ -56,6 +58,20 @@ impl Spec {
         let axes = valid["each"].as_array_mut().into_iter().flatten().enumerate();
         let invalid = axes.filter_map(|(at, axis)| complete_axis(axis, at, faults).is_none().then_some(at)).count();
         (invalid == 0).then(|| serde_json::from_value(valid).expect("`Spec` matches its description"))
+    }
+
+    /// Returns the patterns of all outputs: the required ones, then stdout, then the optional ones.
+    pub fn all_outputs(&self) -> impl Iterator<Item = &String> {
+        self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs)
+    }
+
+    /// Returns the JSON pointer of one of [`Spec::all_outputs`].
+    pub(super) fn output_pointer(&self, at: usize) -> String {
+        match at.checked_sub(self.outputs.len()) {
+            None => format!("/spec/outputs/{at}"),
+            Some(0) if self.stdout.is_some() => "/spec/stdout".into(),
+            Some(at) => format!("/spec/optional_outputs/{}", at - self.stdout.iter().len()),
+        }
     }
 
     /// Returns the digests of the tables, in the order of `each`.

@@ -1,31 +1,19 @@
 //! What an agent reports about a task whose program has run.
 
 use super::path::PATH_BYTES_MAX;
-use crate::encoding::{self, at_most};
+use super::{Outputs, Slice};
+use crate::encoding::{self};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Maximum number of output files of a task. With the next two limits, it keeps a result within 64 KiB.
-pub const OUTPUTS_MAX: usize = 500;
-/// Maximum total length of the paths of a task's output files.
-pub const OUTPUT_PATHS_BYTES_MAX: usize = 30 << 10;
 /// Maximum length of [`TaskResult::fields`].
 pub const FIELDS_BYTES_MAX: usize = 4096;
 /// Maximum size of a [`TaskValue::Inline`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 256;
 /// Maximum nesting of the fields. JSON parsers limit the depth of the responses that contain them.
 const FIELDS_DEPTH_MAX: usize = 32;
-
-/// A part of a blob. An empty slice refers to no blob, whatever its digest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Slice {
-    pub digest: Digest,
-    pub offset: u64,
-    pub bytes: u64,
-}
 
 /// What was kept of stdout or stderr.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -42,15 +30,6 @@ impl Log {
     pub fn written_bytes(&self) -> u64 {
         self.kept.bytes.saturating_add(self.omitted_bytes)
     }
-}
-
-/// A regular file that a task left behind.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Output {
-    /// Relative to the task's folder. It passes [`check_path`](super::check_path) and matches one of the task's patterns.
-    pub path: String,
-    pub contents: Slice,
-    pub executable: bool,
 }
 
 /// What the calls of a Python task have produced: a [`record`](crate::python::record) for each.
@@ -79,11 +58,16 @@ pub enum Outcome {
     Timeout,
     OutOfMemory,
     OutOfDisk,
-    /// The program exited with 0, but nothing matches this pattern.
-    MissingOutput(String),
-    /// This output is not a regular file or a folder, or its name is not a safe path.
+    /// The program exited with 0, but nothing matches `pattern`. `written` has the paths of the first few other files
+    /// that it wrote, one per line, out of `written_count`.
+    MissingOutput {
+        pattern: String,
+        written: String,
+        written_count: u32,
+    },
+    /// This output is a special file or a link that cannot be kept, or its name is not a safe path.
     UnsafeOutput(String),
-    /// The outputs do not pass [`outputs_fit`], so none of them is kept.
+    /// The outputs exceed the limits of a tree. Those that fit are kept.
     TooManyOutputs,
     /// A Python function raised an exception, with this type and message: `ValueError: …`.
     Raised(String),
@@ -92,6 +76,16 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Cuts each of its texts to [`PATH_BYTES_MAX`], and returns whether any was longer.
+    pub(super) fn truncate(&mut self) -> bool {
+        let cut = |text: &mut String| !text.split_off(text.floor_char_boundary(PATH_BYTES_MAX)).is_empty();
+        match self {
+            Outcome::MissingOutput { pattern, written, .. } => cut(pattern) | cut(written),
+            Outcome::UnsafeOutput(text) | Outcome::Raised(text) => cut(text),
+            _ => false,
+        }
+    }
+
     pub fn is_success(&self) -> bool {
         *self == Outcome::Exited(0)
     }
@@ -104,7 +98,7 @@ impl Outcome {
             Outcome::Timeout => "timeout",
             Outcome::OutOfMemory => "out_of_memory",
             Outcome::OutOfDisk => "out_of_disk",
-            Outcome::MissingOutput(_) => "missing_output",
+            Outcome::MissingOutput { .. } => "missing_output",
             Outcome::UnsafeOutput(_) => "unsafe_output",
             Outcome::TooManyOutputs => "too_many_outputs",
             Outcome::Raised(_) => "exception",
@@ -134,9 +128,7 @@ pub struct TaskResult {
     /// `None` if the program wrote nothing.
     pub stdout: Option<Log>,
     pub stderr: Option<Log>,
-    /// In any order, each path once.
-    #[serde(deserialize_with = "at_most::<_, _, OUTPUTS_MAX>")]
-    pub outputs: Vec<Output>,
+    pub outputs: Outputs,
     /// Only a Python task has one. If that has succeeded, it must.
     pub value: Option<TaskValue>,
 }
@@ -145,10 +137,7 @@ impl TaskResult {
     /// Encodes the result, with the text in its outcome truncated to [`PATH_BYTES_MAX`].
     pub fn encode(&self) -> Vec<u8> {
         let mut result = self.clone();
-        if let Outcome::MissingOutput(name) | Outcome::UnsafeOutput(name) | Outcome::Raised(name) = &mut result.outcome
-        {
-            name.truncate(name.floor_char_boundary(PATH_BYTES_MAX));
-        }
+        result.outcome.truncate();
         encoding::encode(&result)
     }
 
@@ -160,7 +149,7 @@ impl TaskResult {
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
         let value = if let Some(TaskValue::Stored(slice)) = &self.value { Some(slice) } else { None };
-        logs.chain(self.outputs.iter().map(|output| &output.contents)).chain(value).filter(|slice| slice.bytes > 0)
+        logs.chain(self.outputs.slices()).chain(value).filter(|slice| slice.bytes > 0)
     }
 
     /// Returns the code with which the program has exited, if it has. A Python function that has returned has not.
@@ -181,12 +170,6 @@ impl TaskResult {
     pub fn parsed_fields(&self) -> Map<String, Value> {
         self.fields.as_deref().and_then(parse_fields).unwrap_or_default()
     }
-}
-
-/// Returns whether a result has room for output files with these paths.
-pub fn outputs_fit<'p>(paths: impl IntoIterator<Item = &'p str>) -> bool {
-    let (count, bytes) = paths.into_iter().fold((0, 0), |(count, bytes), path| (count + 1, bytes + path.len()));
-    count <= OUTPUTS_MAX && bytes <= OUTPUT_PATHS_BYTES_MAX
 }
 
 /// Returns [`TaskResult::fields`]: the last non-blank line of `stdout`, if it is a JSON object that is small enough.
@@ -225,18 +208,23 @@ pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
 mod tests {
     use super::*;
     use alloc::{format, vec};
+    use forge_event::Digest;
     use forge_event::limits::INLINE_BYTES_MAX;
+    use forge_projections::adapter::{EntryKind, TreeEntry};
 
     #[test]
     fn largest_result_fits_into_the_log() {
         let kept = Slice { digest: Digest([1; 32]), offset: u64::MAX, bytes: u64::MAX };
         let log = Some(Log { kept, omitted_at: u64::MAX, omitted_bytes: u64::MAX });
-        // The length of a path of 128 bytes or more takes two bytes.
-        let long = OUTPUT_PATHS_BYTES_MAX / 128;
-        let path = |at| "x".repeat(if at < long { 128 } else { 0 });
-        let outputs = (0..OUTPUTS_MAX).map(|at| Output { path: path(at), contents: kept, executable: true }).collect();
+        let long = || "x".repeat(PATH_BYTES_MAX);
+        let link = TreeEntry { path: long(), kind: EntryKind::Link { target: long() }, mtime_ns: Some(i64::MIN) };
+        let outputs = Outputs::Inline(vec![link; Outputs::INLINE_MAX]);
         let result = TaskResult {
-            outcome: Outcome::UnsafeOutput("x".repeat(4096)),
+            outcome: Outcome::MissingOutput {
+                pattern: "x".repeat(9000),
+                written: "x".repeat(9000),
+                written_count: u32::MAX,
+            },
             duration_ms: u64::MAX,
             cpu_ms: u64::MAX,
             peak_memory_bytes: u64::MAX,
@@ -248,8 +236,6 @@ mod tests {
             value: None,
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
-        assert!(outputs_fit(result.outputs.iter().map(|output| output.path.as_str())));
-        assert!(!outputs_fit(vec!["x"; OUTPUTS_MAX + 1]));
     }
 
     #[test]

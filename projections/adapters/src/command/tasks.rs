@@ -3,8 +3,8 @@
 use super::pattern::{OutputTemplate, Pattern, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::SEPARATOR;
-use super::task_result::{Output, Slice};
 use super::template::Values;
+use super::{Slice, TreeEntry};
 use crate::faults::excerpt;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -112,7 +112,7 @@ impl Tasks {
     pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {
         let mut tasks = Tasks { spec, layout, blob, outputs: Vec::new() };
         let names = tasks.names();
-        let outputs = tasks.spec.outputs.iter().map(|text| OutputTemplate::parse(text, &names).ok());
+        let outputs = tasks.spec.all_outputs().map(|text| OutputTemplate::parse(text, &names).ok());
         tasks.outputs = outputs.collect::<Option<_>>()?;
         Some(tasks)
     }
@@ -185,14 +185,14 @@ impl Tasks {
     /// That is its own path if it matches a pattern that differs between all tasks, and `TASK/path` otherwise. Patterns
     /// that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
     /// [`collision`](super::collision).
-    pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[Output]) -> Vec<String> {
+    pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
         if outputs.is_empty() {
             return Vec::new();
         }
         let values = self.placeholders(task, values.to_vec());
         let distinct = self.outputs.iter().zip(&self.layout.is_distinct).filter(|(_, is_distinct)| **is_distinct);
         let patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
-        let saved = |Output { path, .. }: &Output| match patterns.iter().any(|pattern| pattern.matches(path)) {
+        let saved = |TreeEntry { path, .. }: &TreeEntry| match patterns.iter().any(|pattern| pattern.matches(path)) {
             true => path.clone(),
             false => format!("{task}/{path}"),
         };

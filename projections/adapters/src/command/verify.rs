@@ -1,12 +1,9 @@
 //! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the result
 //! is safe to store, to show and to save.
 
-use super::path::{PATH_BYTES_MAX, check_path, collision};
-use super::pattern::Pattern;
-use super::task_result::{
-    INLINE_VALUE_BYTES_MAX, Log, Outcome, Output, Slice, TaskResult, TaskValue, outputs_fit, parse_fields,
-};
+use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, parse_fields};
 use super::tasks::{PlanHead, Tasks};
+use super::{Outputs, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
 use forge_projections::adapter::{Blobs, Fault};
 
@@ -34,16 +31,17 @@ fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
     slices.windows(2).all(|pair| pair[0].digest != pair[1].digest || pair[0].bytes <= pair[1].offset - pair[0].offset)
 }
 
-fn are_declared(outputs: &[Output], patterns: &[Pattern]) -> bool {
-    outputs.iter().all(|output| patterns.iter().any(|pattern| pattern.matches(&output.path)))
-}
-
 /// Runs the checks that apply to the tasks of every kind and need no blobs.
 pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
     let log_fits =
         |log: &Log| log.kept.bytes <= log_limit && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX;
-    let name_fits = !matches!(&result.outcome, Outcome::MissingOutput(name) | Outcome::UnsafeOutput(name) | Outcome::Raised(name) if name.len() > PATH_BYTES_MAX);
-    let paths_fit = outputs_fit(result.outputs.iter().map(|output| output.path.as_str()));
+    let name_fits = !result.outcome.clone().truncate();
+    let paths_fit = match &result.outputs {
+        Outputs::Inline(_) => true,
+        Outputs::Stored { tree, count } => {
+            tree.bytes > 0 && (Outputs::INLINE_MAX + 1..=TREE_ENTRIES_MAX).contains(&(*count as usize))
+        }
+    };
     let value_fits = !matches!(&result.value, Some(TaskValue::Inline(bytes)) if bytes.len() > INLINE_VALUE_BYTES_MAX);
     unless(name_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits), CHECK_SIZE)
         | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
@@ -51,36 +49,53 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
         | unless(are_disjoint(result.slices()), CHECK_SLICE)
 }
 
-/// Checks the slices against the sizes of their blobs.
-pub(crate) fn check_slices(result: &TaskResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    for Slice { digest, offset, bytes } in result.slices() {
-        if offset.saturating_add(*bytes) > blobs.stat(digest)? {
-            return Ok(CHECK_SLICE);
-        }
+/// Checks slices against the sizes of their blobs.
+pub(crate) fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let mut ends = alloc::collections::BTreeMap::new();
+    for Slice { digest, offset, bytes } in slices {
+        let end = ends.entry(digest).or_insert(0);
+        *end = offset.saturating_add(*bytes).max(*end);
     }
-    Ok(0)
+    ends.into_iter().try_fold(0, |bits, (digest, end)| Ok(bits | unless(end <= blobs.bytes(digest)?, CHECK_SLICE)))
+}
+
+fn check_tree(entries: &[TreeEntry]) -> u32 {
+    unless(entries.is_sorted_by_key(TreeEntry::path) && tree::check(entries, |entry| entry).is_ok(), CHECK_PATH)
 }
 
 /// Runs the checks that need no blobs. The task's patterns depend on its parameters, which may be in one.
 pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
-    let Some(mut result) = TaskResult::decode(result) else { return CHECK_DECODE };
+    let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
     let bits = check_limits(&result, PlanHead::of(plan).log_limit) | unless(result.value.is_none(), CHECK_UNDECLARED);
-    if bits != 0 || result.outputs.is_empty() {
-        return bits;
-    }
-    result.outputs.sort_by(|a, b| a.path.cmp(&b.path));
-    let are_safe = result.outputs.iter().all(|output| check_path(&output.path).is_ok());
-    unless(are_safe && collision(&result.outputs, |output| output.path.as_str()).is_none(), CHECK_PATH)
+    if let (0, Outputs::Inline(entries)) = (bits, &result.outputs) { check_tree(entries) } else { bits }
 }
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
 pub(super) fn check_blobs(spec: &[u8], plan: &[u8], task: u32, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
-    let bits = check_slices(&result, blobs)?;
-    if bits != 0 || result.outputs.is_empty() {
+    let bits = check_slices(result.slices(), blobs)?;
+    if bits != 0 || result.outputs.count() == 0 {
+        return Ok(bits);
+    }
+    let is_stored = matches!(result.outputs, Outputs::Stored { .. });
+    let entries = match result.outputs.load(blobs) {
+        Err(Fault { code: "bad-tree" | "blob-too-large", .. }) => return Ok(CHECK_DECODE),
+        entries => entries?,
+    };
+    let slices = || entries.iter().filter_map(TreeEntry::stored);
+    if is_stored
+        && let bits @ 1.. =
+            check_tree(&entries) | unless(are_disjoint(slices()), CHECK_SLICE) | check_slices(slices(), blobs)?
+    {
         return Ok(bits);
     }
     let Some(tasks) = Tasks::of(spec, plan) else { return Ok(CHECK_UNDECLARED) };
     let patterns = tasks.patterns(&tasks.placeholders(task, tasks.values(task, blobs)?)).unwrap_or_default();
-    Ok(unless(are_declared(&result.outputs, &patterns), CHECK_UNDECLARED))
+    for entry in &entries {
+        blobs.ensure_wanted()?;
+        if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
+            return Ok(CHECK_UNDECLARED);
+        }
+    }
+    Ok(0)
 }

@@ -18,6 +18,7 @@ pub use source::{INLINE_BYTES_MAX, Source};
 pub use spec::Spec;
 
 use crate::canonical::{canonical, parse_checked};
+use crate::command::Outputs;
 use crate::command::result::Counter;
 use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
 use crate::command::{Command, PACK_BYTES_MAX, TaskResult, Tasks};
@@ -95,7 +96,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        2
+        3
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -178,7 +179,7 @@ impl Adapter for Python {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
         verify::check_limits(&result, PlanBody::of(plan).log_limit)
-            | verify::unless(result.outputs.is_empty(), CHECK_UNDECLARED)
+            | verify::unless(result.outputs == Outputs::default(), CHECK_UNDECLARED)
             | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)
     }
 
@@ -194,7 +195,7 @@ impl Adapter for Python {
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        TaskResult::decode(result).map_or(Ok(CHECK_DECODE), |result| verify::check_slices(&result, blobs))
+        TaskResult::decode(result).map_or(Ok(CHECK_DECODE), |result| verify::check_slices(result.slices(), blobs))
     }
 
     fn accumulators_are_small(&self) -> bool {

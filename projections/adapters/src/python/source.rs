@@ -34,7 +34,7 @@ impl Source {
     /// Any error from `blobs`.
     pub fn bytes(&self, blobs: &dyn Blobs) -> Result<u64, Fault> {
         match self {
-            Source::Blob(digest) => blobs.stat(digest),
+            Source::Blob(digest) => blobs.bytes(digest),
             Source::Inline { bytes } => Ok(bytes.len() as u64),
         }
     }

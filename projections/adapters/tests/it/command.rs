@@ -1,7 +1,10 @@
 //! A command job from its spec to what each task runs, and the checks on what an agent sends back.
 
 use forge_adapters::command::verify::*;
-use forge_adapters::command::{self, Command, InputFile, Invocation, Log, Outcome, Output, Payload, Program, Slice};
+use forge_adapters::command::{
+    self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, TreeEntry,
+    manifest,
+};
 use forge_adapters::command::{Spec, TaskResult, Tasks};
 use forge_conformance::MemoryBlobs;
 use forge_event::Digest;
@@ -38,16 +41,24 @@ impl Job {
     }
 }
 
-fn input(path: &str, shared: bool) -> InputFile {
-    InputFile { path: path.into(), digest: Digest::default(), offset: 0, bytes: 0, executable: false, shared }
+fn input(path: &str, is_shared: bool) -> InputFile {
+    InputFile { is_shared, ..output(path, Slice::default()).into() }
 }
 
-fn output(path: &str, contents: Slice) -> Output {
-    Output { path: path.into(), contents, executable: false }
+fn output(path: &str, stored: Slice) -> TreeEntry {
+    TreeEntry {
+        path: path.into(),
+        kind: EntryKind::File { digest: Digest::of(&[]), is_executable: false, stored },
+        mtime_ns: None,
+    }
+}
+
+fn link(path: &str, target: &str) -> TreeEntry {
+    TreeEntry { path: path.into(), kind: EntryKind::Link { target: target.into() }, mtime_ns: None }
 }
 
 fn paths(files: &[InputFile]) -> Vec<&str> {
-    files.iter().map(|file| file.path.as_str()).collect()
+    files.iter().map(InputFile::path).collect()
 }
 
 #[test]
@@ -91,7 +102,7 @@ fn task_gets_only_the_unshared_files_that_it_names() {
     let blobs = MemoryBlobs::default();
     let files =
         [input("b/2", false), input("a", false), input("sim.py", true), input("b/1", false), input("b.txt", false)];
-    let inputs = blobs.keep(&serde_json::to_vec(&files).expect("JSON"));
+    let inputs = blobs.keep(&manifest::encode(&files));
     let each = json!([{"name": "f", "values": ["a", "b", "sim.py"]}]);
     let job =
         Job::plan(json!({"argv": ["wc", "{f}"], "each": each, "inputs": inputs, "file_parameters": ["f"]}), blobs);
@@ -136,19 +147,25 @@ fn hostile_results_are_rejected() {
     let job =
         Job::plan(json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit": 10}), blobs);
     let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7 });
-    let files = |paths: &[&str]| TaskResult {
-        outputs: (0..).zip(paths).map(|(offset, path)| output(path, Slice { offset, bytes: 1, ..pack })).collect(),
-        ..TaskResult::default()
+    let tree = |entries| {
+        let (outputs, blob) = Outputs::of(entries);
+        job.blobs.keep(&blob.unwrap_or_default());
+        TaskResult { outputs, ..TaskResult::default() }
     };
+    let entries = |paths: &[&str]| {
+        Vec::from_iter((0..).zip(paths).map(|(offset, path)| output(path, Slice { offset, bytes: 1, ..pack })))
+    };
+    let files = |paths: &[&str]| tree(entries(paths));
     let honest =
-        TaskResult { stdout: log(pack, 5), fields: Some(r#"{"a":1}"#.into()), ..files(&["out/x/y", "a.json"]) };
+        TaskResult { stdout: log(pack, 5), fields: Some(r#"{"a":1}"#.into()), ..files(&["a.json", "out/x/y"]) };
     assert_eq!(job.check(0, &honest), (0, 0));
     assert_eq!(Command.result_blobs(&job.spec, &job.plan.body, &honest.encode()), [pack.digest]);
 
-    let many: Vec<String> = (0..501).map(|at| format!("out/{at}")).collect();
+    let many: Vec<String> = (0..501).map(|at| format!("out/{at:03}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(job.check(0, &files(&many[..500])), (0, 0));
-    let long: Vec<String> = (0..200).map(|at| format!("out/{at:0200}")).collect();
+    assert_eq!(job.check(0, &files(&many)), (0, 0));
+    let many_and = |last| tree([entries(&many), vec![last]].concat());
+    let stored = |count| TaskResult { outputs: Outputs::Stored { tree: pack, count }, ..files(&[]) };
     let stderr = |kept, omitted_at| TaskResult { stdout: None, stderr: log(kept, omitted_at), ..honest.clone() };
     let fields = |text: String| TaskResult { fields: Some(text), ..honest.clone() };
     for (result, bits) in [
@@ -156,14 +173,22 @@ fn hostile_results_are_rejected() {
         (files(&["out/../../a.json"]), (CHECK_PATH, 0)),
         (files(&["out/\u{1b}[2J"]), (CHECK_PATH, 0)),
         (files(&["out/x", "out/x"]), (CHECK_PATH, 0)),
-        (files(&["out/x/y", "out/x"]), (CHECK_PATH, 0)),
+        (files(&["out/x", "out/x/y"]), (CHECK_PATH, 0)),
         (files(&[".bashrc"]), (0, CHECK_UNDECLARED)),
         (files(&["b.json"]), (0, CHECK_UNDECLARED)),
-        (files(&many), (CHECK_DECODE, 0)),
-        (files(&long.iter().map(String::as_str).collect::<Vec<_>>()), (CHECK_SIZE, 0)),
+        (files(&["out/b", "out/a"]), (CHECK_PATH, 0)),
+        (tree(vec![link("out/a", "../../etc")]), (CHECK_PATH, 0)),
+        (tree(vec![link("out/a", ".."), link("out/b", "a/..")]), (CHECK_PATH, 0)),
+        (tree(vec![link("out/a", ".."), output("out/a/b", pack)]), (CHECK_PATH, 0)),
+        (many_and(link("out/z", "/etc")), (0, CHECK_PATH)),
+        (many_and(output("z", pack)), (0, CHECK_UNDECLARED)),
+        (many_and(output("out/z", Slice { offset: 0, ..pack })), (0, CHECK_SLICE)),
+        (many_and(output("out/z", Slice { offset: 991, ..pack })), (0, CHECK_SLICE)),
+        (stored(1000), (0, CHECK_DECODE)),
+        (stored(100_001), (CHECK_SIZE, 0)),
         (stderr(Slice { offset: 991, ..pack }, 0), (0, CHECK_SLICE)),
         (stderr(Slice { offset: 1, ..pack }, 0), (CHECK_SLICE, 0)),
-        (TaskResult { outputs: vec![output("out/a", pack), output("out/b", pack)], ..files(&[]) }, (CHECK_SLICE, 0)),
+        (tree(vec![output("out/a", pack), output("out/b", pack)]), (CHECK_SLICE, 0)),
         (stderr(Slice { offset: u64::MAX, ..pack }, 0), (CHECK_SLICE, 0)),
         (stderr(Slice { offset: 2, bytes: 11, ..pack }, 0), (CHECK_SIZE, 0)),
         (stderr(pack, 11), (CHECK_SIZE, 0)),
@@ -190,14 +215,16 @@ fn globs_of_a_task_have_a_total_length() {
     let spec = json!({"argv": ["true"], "each": each, "outputs": ["{f}/*.png", "{f}/*.csv"]});
     let job = Job::plan(spec, MemoryBlobs::default());
     assert_eq!(job.run(0).0.invocation(1, &job.blobs).map_err(|fault| fault.code), Err("globs-too-long"));
-    let result =
-        TaskResult { outputs: vec![output(&format!("{long}/a.png"), Slice::default())], ..TaskResult::default() };
+    let result = TaskResult {
+        outputs: Outputs::Inline(vec![output(&format!("{long}/a.png"), Slice::default())]),
+        ..TaskResult::default()
+    };
     assert_eq!(job.check(1, &result), (0, CHECK_UNDECLARED));
 }
 
 #[test]
 fn only_exit_code_zero_succeeds() {
-    let outcomes = [Outcome::Exited(0), Outcome::Exited(1), Outcome::MissingOutput("a".into()), Outcome::OutOfMemory];
+    let outcomes = [Outcome::Exited(0), Outcome::Exited(1), Outcome::UnsafeOutput("a".into()), Outcome::OutOfMemory];
     let verdicts =
         outcomes.map(|outcome| Command.task_outcome(&TaskResult { outcome, ..TaskResult::default() }.encode()).verdict);
     assert_eq!(verdicts, [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::Failed, TaskVerdict::OutOfMemory]);

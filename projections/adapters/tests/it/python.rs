@@ -1,7 +1,7 @@
 //! A Python job from its spec to the calls of each task, and the checks on what an agent sends back.
 
 use forge_adapters::command::verify::*;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Outcome, Output, Slice, TaskResult, TaskValue};
+use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{self, Call, Payload, Python};
 use forge_conformance::MemoryBlobs;
@@ -109,7 +109,7 @@ fn dishonest_results_are_rejected() {
     let valued = |value| TaskResult { value: Some(value), ..TaskResult::default() };
     let stored = |offset, bytes| valued(TaskValue::Stored(Slice { digest: pack, offset, bytes }));
     let returned = valued(TaskValue::Inline(record::encode(Status::Returned, b"N.")));
-    let file = Output { path: "a".into(), contents: Slice::default(), executable: false };
+    let file = TreeEntry::of_blob("a".into(), forge_event::Digest::of(&[]), 0);
     for (result, expected) in [
         (returned.clone(), 0),
         (stored(40, 60), 0),
@@ -120,7 +120,7 @@ fn dishonest_results_are_rejected() {
         (valued(TaskValue::Inline(vec![0; INLINE_VALUE_BYTES_MAX + 1])), CHECK_SIZE),
         (stored(41, 60), CHECK_SLICE),
         (stored(u64::MAX, 60), CHECK_SLICE),
-        (TaskResult { outputs: vec![file], ..returned }, CHECK_UNDECLARED),
+        (TaskResult { outputs: Outputs::Inline(vec![file]), ..returned }, CHECK_UNDECLARED),
     ] {
         assert_eq!(job.check(&result), expected, "{result:?}");
     }

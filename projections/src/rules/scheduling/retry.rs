@@ -76,7 +76,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 
 /// Returns whether a failure with this code would recur however often the attempt was repeated.
 pub fn would_recur(adapter: &dyn Adapter, code: &str) -> bool {
-    adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code)
+    adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code) || code == "blob-lost"
 }
 
 /// Returns how many of the attempts up to `last` count against shards: not speculative ones, excused ones or those before

@@ -28,6 +28,7 @@ impl Rows {
     pub fn record(&mut self, world: &World) {
         for change in world.retired_changes() {
             match change {
+                RetiredChange::AddBlob(_) => {}
                 RetiredChange::AddRows(rows) => rows.iter().for_each(|row| self.add(row)),
                 RetiredChange::ReuseRows { job, from } => {
                     let rows = self.of(*from).filter(|row| row.has_succeeded).map(|row| (row.task, row.clone()));

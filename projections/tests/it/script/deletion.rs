@@ -10,7 +10,14 @@ impl Runner {
         let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
         let blob = |name: &str| {
             let (digest, is_reused) = (Digest::of(name.as_bytes()), command.has("reused"));
-            BlobRecorded { project, digest, bytes: 10, is_reused, ..BlobRecorded::default() }
+            BlobRecorded {
+                project,
+                digest,
+                bytes: 10,
+                is_reused,
+                is_implicit: command.has("implicit"),
+                ..BlobRecorded::default()
+            }
         };
         let event: Event = match command.words[..] {
             ["upload", name, ..] => BlobRecorded { name: Some(name.into()), ..blob(name) }.into(),
@@ -18,6 +25,14 @@ impl Runner {
                 let (job, output) = (self.jobs[job], (verb == "outputs").then(|| name.into()));
                 let project = world.jobs[job].project();
                 return Some(BlobRecorded { project, job: Some(job), name: output, ..blob(name) }.into());
+            }
+            [job, "uploads", name] => {
+                let (agent, grant) = world.scheduler.leases().of_job(self.jobs[job]).next()?;
+                let lease = grant.leases().next()?;
+                let project = world.jobs[lease.job].project();
+                return Some(
+                    BlobRecorded { project, job: Some(lease.job), uploader: Some((agent, lease)), ..blob(name) }.into(),
+                );
             }
             [job, "lists", name] => {
                 return Some(

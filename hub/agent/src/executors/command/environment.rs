@@ -98,7 +98,14 @@ impl Environment {
         let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();
         let environment = variables.into_iter().collect();
-        ProcessSpec { path: name.clone(), name, arguments: words.collect(), environment, readable: Vec::new() }
+        ProcessSpec {
+            path: name.clone(),
+            name,
+            arguments: words.collect(),
+            environment,
+            readable: Vec::new(),
+            stdout: None,
+        }
     }
 
     /// Explains why the program `name` could not be executed. It reveals nothing about files outside the agent's `PATH`.

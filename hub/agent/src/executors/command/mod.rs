@@ -84,24 +84,28 @@ impl Commands {
             return Ok(workspace);
         }
         let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().options.network);
-        let inputs = SharedInputs { files: program.shared_inputs(), writable_folders: &key.writable_folders };
+        let inputs = SharedInputs {
+            files: program.shared_inputs(),
+            writable_folders: &key.writable_folders,
+            has_other_tasks: program.task_count() > 1,
+        };
         self.sandboxes.workspace(key.limits, access, inputs, host)
     }
 
-    /// Turns a report into a result, and attaches the outputs.
+    /// Turns a report into a result, and finds the outputs.
     fn conclude(
         &self,
         report: Report,
         invocation: &Invocation,
         workspace: &Workspace,
-        attempt: &Attempt,
+        found: &mut Vec<outputs::Found>,
     ) -> Result<TaskResult, Stop> {
         let not_started = |errno| self.sandboxes.environment.not_started(&invocation.argv[0], errno, workspace);
         let mut outcome = outcome_of(report.end).map_err(not_started)?;
         // What a failed program has written may help to find out why it failed.
         if outcome != Outcome::OutOfDisk {
-            let (files, problem) = outputs::collect(workspace, &invocation.outputs)?;
-            attempt.attach(files);
+            let (files, problem) = outputs::collect(workspace, invocation)?;
+            *found = files;
             outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
         }
         self.sandboxes.check_disk(&outcome)?;
@@ -147,14 +151,19 @@ impl Executor for Commands {
         let mut workspace = self.workspace(&key, &program, host)?;
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
-        let process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
+        invocation.outputs.iter().try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
+        let mut process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
+        process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit);
         let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
-        let concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?);
+        let mut found = Vec::new();
+        let concluded = self.conclude(report, &invocation, &workspace, &mut found);
+        let (files, workspace) = outputs::open(found, workspace)?;
+        attempt_of(host)?.attach(files);
         if (concluded.is_ok() || is_untouched)
-            && let Some(workspace) = workspace.reset()
+            && let Some(workspace) = workspace.and_then(Workspace::reset)
         {
             self.idle.put((key, workspace, program));
         }
@@ -199,10 +208,14 @@ impl Observer for Capture<'_> {
 fn writable_folders(shared: &[InputFile], invocation: &Invocation) -> BTreeSet<String> {
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");
-        shared.get(shared.partition_point(|file| file.path < prefix)).is_some_and(|file| file.path.starts_with(&prefix))
+        let is_empty_folder = |at: usize| shared[at].entry.kind == command::EntryKind::Folder;
+        shared.binary_search_by_key(folder, InputFile::path).is_ok_and(is_empty_folder)
+            || shared
+                .get(shared.partition_point(|file| file.entry.path < prefix))
+                .is_some_and(|file| file.path().starts_with(&prefix))
     };
     let outputs = invocation.outputs.iter().map(|pattern| pattern.as_str());
-    let paths = outputs.chain(invocation.inputs.iter().map(|file| file.path.as_str()));
+    let paths = outputs.chain(invocation.inputs.iter().map(InputFile::path));
     paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
 }
 

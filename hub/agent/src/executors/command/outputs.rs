@@ -1,57 +1,134 @@
-//! Finds the files that a task has declared as its outputs, once all of its processes are gone.
+//! Finds the tree that a task has declared as its outputs, once all of its processes are gone.
 
-use crate::attempt::{Contents, OutputFile};
-use crate::runner::{Workspace, tree};
+use crate::attempt::{Contents, KeptFolder, OutputFile};
+use crate::runner::{Workspace, parents, tree};
 use forge_adapters::command::{
-    OUTPUT_BYTES_MAX, OUTPUTS_MAX, Outcome, PATH_BYTES_MAX, Pattern, check_path, outputs_fit,
+    EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
+    TreeEntry, check_path, resolve_link,
 };
+use forge_event::Digest;
 use forge_projections::adapter::Fault;
-use rustix::fs::FileType;
+use rustix::fs::{FileType, readlinkat};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A file up to this size is read at once, so that it does not hold a file descriptor while it waits for its upload.
 const READ_BYTES_MAX: u64 = 64 << 10;
+/// A task with more outputs keeps its workspace until they have been uploaded.
+const OPEN_MAX: usize = 128;
+/// An upper bound on the size of an encoded entry, without its path and its target.
+const ENTRY_BYTES_MAX: usize = 100;
+/// Number of other files that are named if an output is missing.
+const WRITTEN_MAX: usize = 8;
+/// Maximum number of links in a row that are followed.
+const HOPS_MAX: usize = 8;
 
-/// Returns the regular files that match `patterns`, sorted by path, and what is wrong with the outputs, if anything.
+/// An entry of the tree and, for a file, the path in the workspace that has its contents.
+pub struct Found {
+    entry: TreeEntry,
+    source: Option<String>,
+}
+
+/// Returns a task's outputs, sorted by path, and what is wrong with them, if anything.
 ///
 /// # Errors
 /// `scratch-unreadable` for an error that the task cannot have caused.
-pub fn collect(workspace: &Workspace, patterns: &[Pattern]) -> Result<(Vec<OutputFile>, Option<Outcome>), Fault> {
-    let mut search = Search { workspace, patterns, paths: Vec::new(), folders: Vec::new(), unsafe_path: None };
-    let mut pending = Vec::from_iter((!patterns.is_empty()).then(String::new));
-    while let Some(folder) = pending.pop().filter(|_| search.paths.len() <= OUTPUTS_MAX) {
-        let visited = search.visit(&folder, &mut pending);
-        search.check(visited, if folder.is_empty() { "." } else { &folder })?;
-    }
-    if !outputs_fit(search.paths.iter().map(String::as_str)) {
+pub fn collect(workspace: &Workspace, invocation: &Invocation) -> Result<(Vec<Found>, Option<Outcome>), Fault> {
+    let mut search = Search::run(workspace, &invocation.outputs)?;
+    if search.folders.len() > TREE_ENTRIES_MAX {
         return Ok((Vec::new(), Some(Outcome::TooManyOutputs)));
     }
-    let (mut paths, mut files) = (std::mem::take(&mut search.paths), Vec::new());
-    paths.sort();
-    for path in &paths {
-        files.extend(search.check(open(workspace, path), path)?);
+    let (mut outputs, mut tree_bytes, mut total_bytes) = (Vec::new(), 0, 0u64);
+    for (path, kind) in search.matches.clone() {
+        let described = search.describe(&path, kind);
+        let Some(found) = search.check(described, &path)? else { continue };
+        let target = if let EntryKind::Link { target } = &found.entry.kind { target.len() } else { 0 };
+        tree_bytes += (ENTRY_BYTES_MAX + path.len() + target) as u64;
+        total_bytes = total_bytes.saturating_add(found.entry.bytes());
+        if outputs.len() == TREE_ENTRIES_MAX || tree_bytes > TREE_BYTES_MAX {
+            return Ok((outputs, Some(Outcome::TooManyOutputs)));
+        }
+        if total_bytes > OUTPUT_BYTES_MAX {
+            return Ok((Vec::new(), Some(Outcome::OutOfDisk)));
+        }
+        outputs.push(found);
     }
-    if files.iter().fold(0u64, |bytes, file| bytes.saturating_add(file.contents.bytes())) > OUTPUT_BYTES_MAX {
-        return Ok((Vec::new(), Some(Outcome::OutOfDisk)));
+    let is_missing = |pattern: &&Pattern| !search.matches.keys().any(|path| pattern.matches(path));
+    let problem = match (search.unsafe_path, invocation.outputs[..invocation.required_count].iter().find(is_missing)) {
+        (Some(path), _) => Some(Outcome::UnsafeOutput(path)),
+        (None, Some(pattern)) => Some(missing(workspace, pattern)?),
+        (None, None) => None,
+    };
+    Ok((outputs, problem))
+}
+
+/// Returns the outcome for a missing output, which says what the task has written instead.
+fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
+    let mut all = Search::run(workspace, &[Pattern::new("**")])?.matches;
+    all.retain(|_, kind| *kind != FileType::Directory);
+    let mut paths = Vec::from_iter(all.into_keys());
+    // A near miss comes first.
+    paths.sort_by_key(|path| {
+        std::cmp::Reverse(path.bytes().zip(pattern.as_str().bytes()).take_while(|(a, b)| a == b).count())
+    });
+    let written = paths[..paths.len().min(WRITTEN_MAX)].join("\n");
+    Ok(Outcome::MissingOutput { pattern: pattern.to_string(), written, written_count: paths.len() as u32 })
+}
+
+/// Prepares the outputs for their upload, and returns the workspace unless they still need it.
+///
+/// # Errors
+/// `scratch-unreadable`.
+pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
+    let (folder, is_kept) = (Arc::new(Mutex::new(workspace)), outputs.len() > OPEN_MAX);
+    let open = |Found { entry, source }| {
+        let contents = match (source, entry.bytes()) {
+            (Some(path), bytes) if is_kept => Contents::Closed { folder: folder.clone(), path, bytes },
+            (Some(path), bytes) if bytes > READ_BYTES_MAX => Contents::File { file: folder.open(&path)?, bytes },
+            (source, bytes) => {
+                let mut contents = vec![0; bytes as usize];
+                source.map_or(Ok(()), |path| folder.open(&path)?.read_exact(&mut contents))?;
+                Contents::Bytes(contents)
+            }
+        };
+        Ok(OutputFile { entry, contents })
+    };
+    let files: io::Result<_> = outputs.into_iter().map(open).collect();
+    let files = files.map_err(|error| Fault::new("scratch-unreadable", format!("cannot read an output: {error}")))?;
+    Ok((files, Arc::into_inner(folder).and_then(|folder| folder.into_inner().ok())))
+}
+
+impl KeptFolder for Mutex<Workspace> {
+    fn open(&self, path: &str) -> io::Result<File> {
+        tree::open_file(self.lock().unwrap_or_else(PoisonError::into_inner).work(), path)
     }
-    let missing =
-        patterns.iter().find(|pattern| !paths.iter().chain(&search.folders).any(|path| pattern.matches(path)));
-    let missing = missing.map(|pattern| Outcome::MissingOutput(pattern.to_string()));
-    Ok((files, search.unsafe_path.map(Outcome::UnsafeOutput).or(missing)))
 }
 
 struct Search<'a> {
     workspace: &'a Workspace,
     patterns: &'a [Pattern],
-    /// The matching files.
-    paths: Vec<String>,
-    /// The outermost matching folders. An empty one is not a missing output.
-    folders: Vec<String>,
+    /// The matching files and links, and the matching folders that have none.
+    matches: BTreeMap<String, FileType>,
+    /// The folders that lead to them.
+    folders: BTreeSet<String>,
     unsafe_path: Option<String>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn run(workspace: &'a Workspace, patterns: &'a [Pattern]) -> Result<Search<'a>, Fault> {
+        let mut search =
+            Search { workspace, patterns, matches: BTreeMap::new(), folders: BTreeSet::new(), unsafe_path: None };
+        let mut pending = Vec::from_iter((!patterns.is_empty()).then(String::new));
+        while let Some(folder) = pending.pop().filter(|_| search.matches.len() <= TREE_ENTRIES_MAX) {
+            let visited = search.visit(&folder, &mut pending);
+            search.check(visited, if folder.is_empty() { "." } else { &folder })?;
+        }
+        Ok(search)
+    }
+
     /// Records the matches in a folder, and adds the subfolders that may have more to `pending`.
     fn visit(&mut self, parent: &str, pending: &mut Vec<String>) -> io::Result<()> {
         let (folder, patterns) = (tree::open_folders(self.workspace.work(), parent)?, self.patterns);
@@ -63,28 +140,78 @@ impl Search<'_> {
             if !is_match && !patterns.iter().any(|pattern| pattern.may_match_below(&path)) {
                 continue;
             }
-            let (kind, inode) = tree::inspect(&folder, &name)?;
+            let (kind, identity) = tree::inspect(&folder, &name)?;
             // `*.csv` does not mean the CSV files that the task was given.
-            if self.workspace.is_input(&path, inode) && !literals().any(|literal| literal == path) {
+            if self.workspace.is_input(&path, identity) && !literals().any(|literal| literal == path) {
                 continue;
             }
             let is_named_safely = name.to_str().is_some() && check_path(&path).is_ok();
             let leads_to_literal = || literals().any(|literal| literal.starts_with(&format!("{path}/")));
+            pending.extend((kind == FileType::Directory && is_named_safely).then(|| path.clone()));
             match kind {
-                FileType::RegularFile if is_match && is_named_safely => self.paths.push(path),
-                FileType::Directory if is_named_safely => {
-                    let is_outermost = |pattern: &Pattern| pattern.matches(&path) && !pattern.matches(parent);
-                    self.folders.extend(patterns.iter().any(is_outermost).then(|| path.clone()));
-                    pending.push(path);
+                FileType::RegularFile | FileType::Directory | FileType::Symlink if is_match && is_named_safely => {
+                    if !self.folders.contains(parent) {
+                        self.matches.remove(parent);
+                        self.folders.extend(parents(&path).map(String::from));
+                    }
+                    self.matches.insert(path, kind);
                 }
                 _ if is_match || kind == FileType::Symlink && leads_to_literal() => self.reject(&path),
                 _ => {}
             }
-            if self.paths.len() > OUTPUTS_MAX {
+            if self.matches.len() > TREE_ENTRIES_MAX {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Fails with `PermissionDenied` if the entry cannot be kept.
+    fn describe(&self, path: &str, kind: FileType) -> io::Result<Found> {
+        let bare = |kind| Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None });
+        match kind {
+            FileType::Directory => bare(EntryKind::Folder),
+            FileType::Symlink => {
+                let (target, mut resolved) = self.read_link(path).ok_or(io::ErrorKind::PermissionDenied)?;
+                let is_link = |parent| self.matches.get(parent) == Some(&FileType::Symlink);
+                if self.matches.contains_key(&resolved)
+                    || self.folders.contains(&resolved)
+                    || parents(&resolved).any(is_link)
+                {
+                    return bare(EntryKind::Link { target });
+                }
+                // Saved without its target, the link would dangle. It stands for that file instead.
+                for _ in 0..HOPS_MAX {
+                    resolved = self.read_link(&resolved).map_or(resolved, |(_, next)| next);
+                }
+                match self.file(path, resolved) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => bare(EntryKind::Link { target }),
+                    found => found.map_err(|_| io::ErrorKind::PermissionDenied.into()),
+                }
+            }
+            _ => self.file(path, path.into()),
+        }
+    }
+
+    /// Returns the relative target of a link that stays in the task's folder, and the path that it points to.
+    fn read_link(&self, path: &str) -> Option<(String, String)> {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let folder = tree::open_folders(self.workspace.work(), parent).ok()?;
+        let mut target = readlinkat(folder, name, Vec::new()).ok()?.into_string().ok()?;
+        let [work, ..] = self.workspace.directories();
+        if let Some(inside) = target.strip_prefix(&format!("{work}/")) {
+            let sibling = inside.strip_prefix(&format!("{parent}/")).map(String::from);
+            target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);
+        }
+        resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved))
+    }
+
+    fn file(&self, path: &str, source: String) -> io::Result<Found> {
+        let found = tree::open_file(self.workspace.work(), &source)?.metadata()?;
+        let stored = Slice { bytes: found.len(), ..Slice::default() };
+        let kind = EntryKind::File { digest: Digest::default(), is_executable: found.mode() & 0o100 != 0, stored };
+        let mtime_ns = TreeEntry::mtime_ns_of(found.mtime(), found.mtime_nsec());
+        Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source) })
     }
 
     fn reject(&mut self, path: &str) {
@@ -104,17 +231,4 @@ impl Search<'_> {
             Err(error) => Err(Fault::new("scratch-unreadable", format!("cannot read the output `{path}`: {error}"))),
         }
     }
-}
-
-fn open(workspace: &Workspace, path: &str) -> io::Result<OutputFile> {
-    let file = tree::open_file(workspace.work(), path)?;
-    let found = file.metadata()?;
-    let contents = if found.len() > READ_BYTES_MAX {
-        Contents::File { file, bytes: found.len() }
-    } else {
-        let mut bytes = Vec::with_capacity(found.len() as usize);
-        file.take(found.len()).read_to_end(&mut bytes)?;
-        Contents::Bytes(bytes)
-    };
-    Ok(OutputFile { path: path.into(), executable: found.permissions().mode() & 0o100 != 0, contents })
 }

@@ -77,7 +77,7 @@ impl Calls {
 
         let mut access = sandboxes.access(None, gpus.devices(), spec.options.network);
         access.readable.extend(interpreter.readable.iter().cloned());
-        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new() };
+        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: true };
         // Each call has a time limit of its own.
         let workspace =
             sandboxes.workspace(sandboxes.limits(*reserved, Duration::MAX), access, inputs, capture.host)?;

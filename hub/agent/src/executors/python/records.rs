@@ -84,6 +84,7 @@ mod tests {
             records.truncate(kept as u64);
             records.append(&[3]).expect("append");
             let found = match records.finish().expect("finish") {
+                Contents::Closed { .. } => unreachable!("records are in no folder"),
                 Contents::Bytes(bytes) => bytes,
                 Contents::File { file, bytes } => {
                     let mut found = vec![0; bytes as usize];

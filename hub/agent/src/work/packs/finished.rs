@@ -1,16 +1,16 @@
 //! Uploads the logs, files and values of finished tasks, and adds their slices to the results. Everything here blocks.
 
+use super::piece::{Piece, Source, concatenate};
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
 use crate::blobs::{ShardBlobs, UNREACHABLE, Upload};
-use crate::machine::disk::split;
-use forge_adapters::command::{self, Output, Slice, TaskResult, TaskValue};
+use forge_adapters::command::{self, Slice, TaskResult, TaskValue};
+use forge_adapters::command::{EntryKind, Outputs, PACK_BYTES_MAX, TreeEntry};
 use forge_event::limits::GRACE_MS_MAX;
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
 use std::collections::BTreeSet;
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
+
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -19,8 +19,9 @@ use tokio::time::Instant;
 pub(super) const SHARED_BYTES_MAX: u64 = 256 << 10;
 /// An output file or a value of at least this size is a blob of its own.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// The name of a value in error messages.
-const VALUE: &str = "the task's value";
+/// Replaces that size for a task with more files than [`FEW_FILES_MAX`], which would otherwise need too many blobs.
+const LARGE_AMONG_MANY_BYTES_MIN: u64 = PACK_BYTES_MAX / 2;
+const FEW_FILES_MAX: usize = 1000;
 
 /// A task whose program has ended, with what it has left to upload.
 #[derive(Debug)]
@@ -29,8 +30,9 @@ pub(crate) struct Finished {
     started: Instant,
     result: TaskResult,
     logs: Logs,
-    /// The output files, followed by the value if it is not inline. The two are stored alike.
-    files: Vec<OutputFile>,
+    outputs: Vec<OutputFile>,
+    /// The value, if it is not inline.
+    value: Option<Contents>,
     blobs: ShardBlobs,
 }
 
@@ -57,27 +59,15 @@ impl Finished {
             return Ok(None);
         }
         let task = TaskResult::decode(result).zip(attempt.blobs().cloned());
-        let (mut result, blobs) =
-            task.ok_or_else(|| Fault::new("not-a-task", "only a task can have logs and files"))?;
+        let (result, blobs) = task.ok_or_else(|| Fault::new("not-a-task", "only a task can have logs and files"))?;
         blobs.close();
-        let output = |file: &OutputFile| Output {
-            path: file.path.clone(),
-            contents: Slice::default(),
-            executable: file.executable,
-        };
-        result.outputs = outputs.iter().map(output).collect();
-        let mut files = outputs;
-        if let Some(contents) = value {
-            result.value = Some(TaskValue::Stored(Slice::default()));
-            files.push(OutputFile { path: VALUE.into(), executable: false, contents });
-        }
-        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, files, blobs }))
+        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, value, blobs }))
     }
 
     /// Returns whether the task is small enough to share a pack.
     pub fn is_small(&self) -> bool {
-        let logs = streams(&self.logs).map(kept_bytes).into_iter();
-        logs.chain(self.files.iter().map(|file| file.contents.bytes())).sum::<u64>() <= SHARED_BYTES_MAX
+        self.outputs.len() <= Outputs::INLINE_MAX
+            && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= SHARED_BYTES_MAX
     }
 
     /// Reads the logs and files of a [small](Finished::is_small) task into memory.
@@ -85,73 +75,90 @@ impl Finished {
     /// # Errors
     /// `scratch-unreadable`.
     pub fn into_member(mut self) -> Result<Member, Fault> {
-        self.lay_out();
-        let bytes = self.packed_parts().collect::<Result<Vec<_>, _>>()?.concat();
+        let mut pieces = self.pieces();
+        let bytes = concatenate(pieces.iter_mut()).collect::<Result<Vec<_>, _>>()?.concat();
+        let places = pieces.into_iter().map(|piece| (piece.digest, piece.slice)).collect();
+        self.result.outputs = Outputs::Inline(self.fill_in(places));
         Ok(Member { lease: self.lease, started: self.started, bytes, result: self.result, blobs: self.blobs })
     }
 
-    /// Uploads each large file, and a pack of everything else. Returns the encoded result.
+    /// Uploads each large file, packs of everything else, and a tree that is too large for the result. Returns the encoded result.
     ///
     /// # Errors
     /// If a file cannot be read or uploaded.
     pub fn upload_alone(mut self) -> Result<Vec<u8>, Fault> {
-        let give_up_at = give_up_time(self.started);
-        let mut uploaded = BTreeSet::new();
-        if self.lay_out() > 0 {
-            let (digest, pack) = self.blobs.spool(self.packed_parts())?;
-            persist(&self.blobs, &digest, &pack, give_up_at)?;
-            place(&mut self.result, digest, 0);
-            uploaded.insert(digest);
-        }
-        for (slice, OutputFile { path, contents, .. }) in file_slices(&mut self.result).zip(self.files) {
-            if !is_large(&contents) {
+        let large_bytes = if self.outputs.len() > FEW_FILES_MAX { LARGE_AMONG_MANY_BYTES_MIN } else { LARGE_BYTES_MIN };
+        let (mut pieces, mut pack, mut pack_bytes, mut uploaded) = (self.pieces(), Vec::new(), 0, BTreeSet::new());
+        for piece in &mut pieces {
+            if piece.bytes() >= large_bytes {
+                self.store(vec![piece], &mut uploaded)?;
                 continue;
             }
-            let mut hasher = blake3::Hasher::new();
-            for part in parts(&path, &contents) {
-                self.blobs.check_cancelled()?;
-                hasher.update(&part?);
+            if pack_bytes + piece.bytes() > PACK_BYTES_MAX {
+                self.store(std::mem::take(&mut pack), &mut uploaded)?;
+                pack_bytes = 0;
             }
-            let digest = Digest(hasher.finalize().into());
-            let (digest, upload) = match contents {
-                // The slices of a result must not overlap, so a trailer gives a duplicate a blob of its own.
-                _ if !uploaded.insert(digest) => {
-                    let trailer = rand::random::<u128>().to_le_bytes().to_vec();
-                    self.blobs.spool(parts(&path, &contents).chain([Ok(trailer)]))?
-                }
-                Contents::Bytes(bytes) => (digest, Upload::Memory(bytes.into())),
-                Contents::File { file, bytes } => (digest, Upload::File { file: Arc::new(file), bytes }),
-            };
-            persist(&self.blobs, &digest, &upload, give_up_at)?;
-            slice.digest = digest;
+            pack_bytes += piece.bytes();
+            pack.push(piece);
         }
-        Ok(self.result.encode())
+        self.store(pack, &mut uploaded)?;
+        let places = pieces.into_iter().map(|piece| (piece.digest, piece.slice)).collect();
+        let (outputs, tree) = Outputs::of(self.fill_in(places));
+        if let Some(tree) = tree {
+            persist(&self.blobs, &Digest::of(&tree), &Upload::Memory(tree.into()), give_up_time(self.started))?;
+        }
+        Ok(TaskResult { outputs, ..self.result }.encode())
     }
 
-    /// Lists the logs and files in the result, still without digests. Returns the size of the packed parts.
-    fn lay_out(&mut self) -> u64 {
-        let mut end = 0;
-        let mut next = |bytes| {
-            end += bytes;
-            Slice { offset: end - bytes, bytes, ..Slice::default() }
+    /// Uploads some pieces as one blob, and notes in each where it is.
+    fn store(&self, mut pieces: Vec<&mut Piece<'_>>, uploaded: &mut BTreeSet<Digest>) -> Result<(), Fault> {
+        let (mut digest, mut upload) = match &mut pieces[..] {
+            // A file need not be copied.
+            [piece] if let Some(file) = piece.source.open()? => {
+                concatenate([&mut **piece].into_iter())
+                    .try_for_each(|part| part.and_then(|_| self.blobs.check_cancelled()))?;
+                (piece.digest, Upload::File { file: Arc::new(file), bytes: piece.bytes() })
+            }
+            pieces => self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)))?,
         };
-        [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
-            let (kept, omitted) = (next(kept_bytes(log)), log.omitted());
-            let omitted_bytes = omitted.end - omitted.start;
-            (log.written() > 0).then_some(command::Log { kept, omitted_at: omitted.start, omitted_bytes })
-        });
-        for (slice, OutputFile { contents, .. }) in file_slices(&mut self.result).zip(&self.files) {
-            let bytes = contents.bytes();
-            *slice = if is_large(contents) { Slice { bytes, ..Slice::default() } } else { next(bytes) };
+        // The slices of a result must not overlap, so a trailer gives a duplicate a blob of its own.
+        if !uploaded.insert(digest) {
+            let trailer = rand::random::<u128>().to_le_bytes().to_vec();
+            (digest, upload) =
+                self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)).chain([Ok(trailer)]))?;
         }
-        end
+        pieces.into_iter().for_each(|piece| move_slice(&mut piece.slice, digest, 0));
+        persist(&self.blobs, &digest, &upload, give_up_time(self.started))
     }
 
-    /// Returns the logs, and the files that are not large.
-    fn packed_parts(&self) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
-        let small = self.files.iter().filter(|output| !is_large(&output.contents));
-        let logs = streams(&self.logs).into_iter().flat_map(Log::parts);
-        logs.chain(small.flat_map(|output| parts(&output.path, &output.contents)))
+    /// Returns what has to be stored: the two logs, the outputs and the value.
+    fn pieces(&self) -> Vec<Piece<'_>> {
+        let contents = self.outputs.iter().map(|output| &output.contents).chain(&self.value).map(Source::Contents);
+        streams(&self.logs).map(Source::Log).into_iter().chain(contents).map(Piece::new).collect()
+    }
+
+    /// Completes the result with the digest and the slice of each of the [`Finished::pieces`], and returns the output tree.
+    fn fill_in(&mut self, places: Vec<(Digest, Slice)>) -> Vec<TreeEntry> {
+        let mut places = places.into_iter();
+        let mut next = || places.next().expect("every piece has a place");
+        [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
+            let ((_, kept), omitted) = (next(), log.omitted());
+            (log.written() > 0).then_some(command::Log {
+                kept,
+                omitted_at: omitted.start,
+                omitted_bytes: omitted.end - omitted.start,
+            })
+        });
+        let mut entries = Vec::from_iter(self.outputs.drain(..).map(|output| output.entry));
+        for entry in &mut entries {
+            if let (EntryKind::File { digest, stored, .. }, place) = (&mut entry.kind, next()) {
+                (*digest, *stored) = place;
+            }
+        }
+        if self.value.is_some() {
+            self.result.value = Some(TaskValue::Stored(next().1));
+        }
+        entries
     }
 }
 
@@ -175,20 +182,20 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     results.chain(cancelled.into_iter().map(|member| (member.lease, Err(Stop::Cancelled)))).collect()
 }
 
-/// Moves the slices that are in the pack to their final place.
+/// Moves the slices of a member to their final place in its pack.
 fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
-    let move_slice = |slice: &mut Slice| {
-        *slice =
-            if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };
-    };
-    result.stdout.iter_mut().chain(&mut result.stderr).map(|log| &mut log.kept).for_each(move_slice);
-    file_slices(result).filter(|slice| slice.bytes < LARGE_BYTES_MIN).for_each(move_slice);
+    let logs = result.stdout.iter_mut().chain(&mut result.stderr).map(|log| &mut log.kept);
+    let entries = if let Outputs::Inline(entries) = &mut result.outputs { &mut entries[..] } else { &mut [] };
+    let files = entries
+        .iter_mut()
+        .filter_map(|entry| if let EntryKind::File { stored, .. } = &mut entry.kind { Some(stored) } else { None });
+    let value = if let Some(TaskValue::Stored(slice)) = &mut result.value { Some(slice) } else { None };
+    logs.chain(files).chain(value).for_each(|slice| move_slice(slice, digest, offset));
 }
 
-/// Returns the slice for each of [`Finished::files`].
-fn file_slices(result: &mut TaskResult) -> impl Iterator<Item = &mut Slice> {
-    let value = if let Some(TaskValue::Stored(slice)) = &mut result.value { Some(slice) } else { None };
-    result.outputs.iter_mut().map(|output| &mut output.contents).chain(value)
+fn move_slice(slice: &mut Slice, digest: Digest, offset: u64) {
+    *slice =
+        if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };
 }
 
 /// Returns until when an upload is retried: for as long again as its task has taken, which is what giving up would cost.
@@ -214,24 +221,4 @@ fn persist(blobs: &ShardBlobs, digest: &Digest, upload: &Upload, give_up_at: Ins
 
 fn streams(logs: &Logs) -> [&Log; 2] {
     [logs.of(Stream::Stdout), logs.of(Stream::Stderr)]
-}
-
-fn kept_bytes(log: &Log) -> u64 {
-    let omitted = log.omitted();
-    log.written() - (omitted.end - omitted.start)
-}
-
-fn is_large(contents: &Contents) -> bool {
-    contents.bytes() >= LARGE_BYTES_MIN
-}
-
-fn parts<'f>(path: &'f str, contents: &'f Contents) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
-    split(0..contents.bytes()).map(move |Range { start, end }| match contents {
-        Contents::Bytes(bytes) => Ok(bytes[start as usize..end as usize].to_vec()),
-        Contents::File { file, .. } => {
-            let mut part = vec![0; (end - start) as usize];
-            let read = file.read_exact_at(&mut part, start);
-            read.map(|()| part).map_err(|error| Fault::new("scratch-unreadable", format!("{path}: {error}")))
-        }
-    })
 }

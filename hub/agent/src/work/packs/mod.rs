@@ -4,6 +4,7 @@
 //! but no core.
 
 mod finished;
+mod piece;
 
 pub(crate) use finished::{Finished, Member, upload};
 

@@ -4,6 +4,7 @@ use super::*;
 use crate::attempt::{Attempt, Contents, OutputFile, Stream};
 use crate::blobs::ShardBlobs;
 use crate::blobs::tests::Rig;
+use forge_adapters::command::TreeEntry;
 use forge_adapters::command::{Slice, TaskResult};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
@@ -22,7 +23,7 @@ fn finished(blobs: ShardBlobs, shard: u32, stdout: &[u8], outputs: &[&[u8]]) -> 
         let mut file = tempfile::tempfile().expect("create a file");
         file.write_all(bytes).expect("write");
         let contents = Contents::File { file, bytes: bytes.len() as u64 };
-        OutputFile { path: number.to_string(), executable: false, contents }
+        OutputFile { entry: TreeEntry::of_blob(number.to_string(), Digest::default(), 0), contents }
     };
     attempt.attach(outputs.iter().enumerate().map(output).collect());
     Finished::of(&attempt, &TaskResult::default().encode(), Instant::now()).expect("it is a task")
@@ -97,8 +98,8 @@ fn identical_large_files_do_not_share_a_blob() {
     let files: [&[u8]; 4] = [first, second, &large, &large];
     let result = finished(rig.shard(), 0, b"", &files).expect("it has files").upload_alone().expect("stored");
     assert!(contents(&rig, &result) == files);
-    let outputs = TaskResult::decode(&result).expect("a result").outputs;
-    let digests = std::collections::BTreeSet::from_iter(outputs.iter().map(|output| output.contents.digest));
+    let result = TaskResult::decode(&result).expect("a result");
+    let digests = std::collections::BTreeSet::from_iter(result.slices().map(|slice| slice.digest));
     assert_eq!(digests.len(), 3);
 }
 

@@ -71,7 +71,7 @@ fn no_process_survives_its_task() {
 #[test]
 fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
     let text = "case {n} in 0) echo > out; exit 3;; 1) kill -SEGV $$;; 2) (setsid tail /dev/zero &); sleep 1000;; \
-        3) exec cat /dev/zero > $TMPDIR/big;; 4) ;; 5) mkdir out; cd out; touch $(seq 501);; *) echo fine > out;; esac";
+        3) exec cat /dev/zero > $TMPDIR/big;; 4) touch a out.txt;; 5) mkfifo out;; *) echo fine > out;; esac";
     for sandbox in &*SANDBOXES {
         let mut job = Job::new(sandbox, with(script(text), "outputs", json!(["out"])), &[]);
         (job.resources.memory_bytes, job.resources.scratch_bytes) = (32 << 20, 4 << 20);
@@ -81,8 +81,8 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
             Outcome::Signalled(11),
             Outcome::OutOfMemory,
             Outcome::OutOfDisk,
-            Outcome::MissingOutput("out".into()),
-            Outcome::TooManyOutputs,
+            Outcome::MissingOutput { pattern: "out".into(), written: "out.txt\na".into(), written_count: 2 },
+            Outcome::UnsafeOutput("out".into()),
             Outcome::Exited(0),
         ];
         assert_eq!(ended.each_ref().map(|ended| ended.result.outcome.clone()), expected, "{:?}", sandbox.isolation());
@@ -170,4 +170,34 @@ fn python_with_multiprocessing_runs() {
     let ended = job.run(0);
     assert_eq!((&ended.result.outcome, &*ended.stdout), (&Outcome::Exited(0), "[1, 2] [3]\nTrue\n"), "{ended:?}");
     assert!(ended.result.cpu_ms > 0, "{ended:?}");
+}
+
+#[test]
+fn links_stay_links_unless_their_target_is_left_behind() {
+    let text = "cd out; mkdir -p a/empty; echo 1 > f; echo 2 > ../left; ln -s f l; ln -s $PWD/a abs; ln -s ../left copy; ln -s none dangling";
+    for sandbox in &*SANDBOXES {
+        let ended = Job::new(sandbox, with(script(text), "outputs", json!(["out/*"])), &[]).run(0);
+        assert_eq!(
+            ended.outputs.join(" "),
+            "out/a/empty/ out/abs->a out/copy=2 out/dangling->none out/f=1 out/l->f",
+            "{ended:?}"
+        );
+    }
+}
+
+#[test]
+fn inputs_are_ordinary_files_and_writable_ones_are_private() {
+    let text = "stat -c '%Y %h' in db/a.rw; echo -n +{n} >> db/a.rw; cat db/a.rw; rm db/b.rw";
+    for sandbox in &*SANDBOXES {
+        let job = Job::new(sandbox, script(text), &[("in", "x"), ("db/a.rw", "a"), ("db/b.rw", "b"), ("db/c", "c")]);
+        for task in 0..2 {
+            let ended = job.run(task);
+            assert_eq!(
+                (ended.stdout, &*ended.stderr),
+                (format!("1000000000 1\n1000000000 1\na+{task}"), ""),
+                "{:?}",
+                sandbox.isolation()
+            );
+        }
+    }
 }

@@ -152,13 +152,14 @@ fn files_that_the_agent_inherited_are_closed() {
 
 #[test]
 fn outputs_never_lead_outside_the_folder() {
-    let text = "case {n} in 0) mkdir out; ln -s /etc/passwd out/passwd;; 1) ln -s /etc out;; 2) mkdir out; mkfifo out/passwd;; \
+    let text = "case {n} in 0) mkdir out; ln -s /etc/passwd out/passwd;; 1) rmdir out; ln -s /etc out;; 2) mkdir out; mkfifo out/passwd;; \
         3) mkdir -p out/passwd; touch out/passwd/$'\\e[2J';; 4) mkdir -p out/passwd; ln -s ../../.. out/passwd/up;; esac";
     for sandbox in &*SANDBOXES {
         let job = Job::new(sandbox, with(script(text), "outputs", json!(["out/passwd"])), &[]);
         for (task, name) in (0..).zip(["out/passwd", "out", "out/passwd", "out/passwd/?[2J", "out/passwd/up"]) {
             let ended = job.run(task);
-            assert_eq!((ended.result.outcome, ended.outputs), (Outcome::UnsafeOutput(name.into()), vec![]));
+            assert!(ended.outputs.iter().all(|output| output == "out/passwd/"), "{ended:?}");
+            assert_eq!(ended.result.outcome, Outcome::UnsafeOutput(name.into()));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the tasks of a command job through the executor, without a hub.
 
 use super::runner::SANDBOXES;
-use forge_adapters::command::{self, InputFile, TaskResult};
+use forge_adapters::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
 use forge_agent::attempt::{Attempt, Contents, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::host::{Host, Stop};
@@ -52,13 +52,13 @@ pub struct Finished {
     pub result: TaskResult,
     pub stdout: String,
     pub stderr: String,
-    /// `PATH=CONTENTS` for each output file.
+    /// `FILE=CONTENTS`, `FOLDER/` or `LINK->TARGET` for each output.
     pub outputs: Vec<String>,
 }
 
 impl Job {
     /// Takes the paths and contents of the inputs. Those that end in `.sh` are executable, and those that end in `.own`
-    /// are not shared.
+    /// are not shared. Those that end in `.rw` are writable.
     pub fn new(sandbox: &Sandbox, spec: Value, inputs: &[(&str, &str)]) -> Job {
         Job::configured(sandbox, spec, inputs, |_| {})
     }
@@ -70,15 +70,14 @@ impl Job {
         configure: impl Fn(&mut AgentConfig),
     ) -> Job {
         let (blobs, data) = (MemoryBlobs::default(), tempfile::tempdir().expect("create a directory"));
-        let input = |(path, text): &(&str, &str)| InputFile {
-            path: path.to_string(),
-            digest: blobs.keep(text.as_bytes()),
-            offset: 0,
-            bytes: text.len() as u64,
-            executable: path.ends_with(".sh"),
-            shared: !path.ends_with(".own"),
+        let input = |(path, text): &(&str, &str)| {
+            let digest = blobs.keep(text.as_bytes());
+            let stored = Slice { digest, offset: 0, bytes: text.len() as u64 };
+            let kind = EntryKind::File { digest, is_executable: path.ends_with(".sh"), stored };
+            let entry = TreeEntry { path: path.to_string(), kind, mtime_ns: Some(1_000_000_000_000_000_000) };
+            InputFile { entry, is_shared: !path.ends_with(".own"), is_writable: path.ends_with(".rw") }
         };
-        let manifest = serde_json::to_vec(&Vec::from_iter(inputs.iter().map(input))).expect("a manifest is JSON");
+        let manifest = command::manifest::encode(&Vec::from_iter(inputs.iter().map(input)));
         let spec = with(spec, "inputs", blobs.keep(&manifest).to_string().into());
         let spec = command::Command.check_spec(&spec, None).expect("the spec is valid").spec;
         let plan = command::plan(&spec, Vec::new(), &blobs).expect("the job can be planned").body;
@@ -107,9 +106,16 @@ impl Job {
             match output.contents {
                 Contents::Bytes(bytes) => bytes.as_slice().read_to_string(&mut text),
                 Contents::File { mut file, .. } => file.read_to_string(&mut text),
+                Contents::Closed { folder, path, .. } => {
+                    folder.open(&path).and_then(|mut file| file.read_to_string(&mut text))
+                }
             }
             .expect("read the output");
-            format!("{}={}", output.path, text.trim_end())
+            match output.entry {
+                TreeEntry { path, kind: EntryKind::Folder, .. } => format!("{path}/"),
+                TreeEntry { path, kind: EntryKind::Link { target }, .. } => format!("{path}->{target}"),
+                TreeEntry { path, .. } => format!("{path}={}", text.trim_end()),
+            }
         });
         Ok(Finished {
             result: TaskResult::decode(&result).expect("a result"),

@@ -46,9 +46,15 @@ pub fn check(
     has_dependencies: bool,
 ) -> Result<(), Failure> {
     let outputs: Vec<Pattern> =
-        options.outputs.iter().filter_map(|text| Some(Pattern::new(&relative(text)?))).collect();
-    if let Some(path) = inputs.files.keys().find(|path| outputs.iter().any(|output| output.matches(path))) {
-        output::warn(&format!("`{path}` matches an output, but it is an input, which the program cannot overwrite"));
+        options.all_outputs().iter().filter_map(|text| Some(Pattern::new(&relative(text)?))).collect();
+    if let Some((path, _)) = inputs
+        .files
+        .iter()
+        .find(|(path, input)| !input.role.is_writable && outputs.iter().any(|output| output.matches(path)))
+    {
+        output::warn(&format!(
+            "`{path}` matches an output, but it is a read-only input; use `--writable-input` to change it"
+        ));
     }
     let checker = Checker { inputs, outputs, first_values, has_dependencies };
     let mut warned = Vec::new();
@@ -226,7 +232,9 @@ mod tests {
     /// Returns the fixes, marking the uncertain ones with `?`. Tests run in the crate's folder.
     fn fixes(options: &[&str], command: &[&str]) -> String {
         let mut inputs = Inputs::default();
-        options.iter().for_each(|option| inputs.add_option(option).expect("an input"));
+        options
+            .iter()
+            .for_each(|option| inputs.add_option(option, super::super::inputs::Role::SHARED).expect("an input"));
         let first_values = [("f".into(), "README.md".into())].into();
         let outputs = vec![Pattern::new("DECISIONS.md")];
         let checker = Checker { inputs: &inputs, outputs, first_values: &first_values, has_dependencies: false };

@@ -2,9 +2,10 @@
 
 use crate::arguments::each;
 use crate::terminal::fail::Failure;
-use crate::terminal::output::{self, shell_word};
+use crate::terminal::output::shell_word;
 use bytes::Bytes;
-use forge_adapters::command::{INPUTS_MAX, Pattern};
+use forge_adapters::command::{Pattern, TREE_ENTRIES_MAX};
+use forge_adapters::command::{TreeEntry, resolve_link};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
@@ -19,21 +20,44 @@ const PIPE_BYTES_MAX: u64 = 256 << 20;
 pub enum Source {
     File(PathBuf),
     Memory(Bytes),
+    /// An empty folder.
+    Folder,
+    /// A symbolic link with this target.
+    Link(String),
 }
 
 pub struct Input {
     pub source: Source,
     pub bytes: u64,
     pub is_executable: bool,
+    pub mtime_ns: Option<i64>,
+    pub role: Role,
+}
+
+/// How tasks get an input.
+#[derive(Clone, Copy)]
+pub struct Role {
     /// Whether every task gets it, as opposed to those whose parameters name it.
     pub is_shared: bool,
+    pub is_writable: bool,
+}
+
+impl Role {
+    pub const SHARED: Role = Role { is_shared: true, is_writable: false };
+}
+
+impl Input {
+    pub fn new(source: Source, role: Role) -> Input {
+        let bytes = if let Source::Memory(contents) = &source { contents.len() as u64 } else { 0 };
+        Input { source, bytes, is_executable: false, mtime_ns: None, role }
+    }
 }
 
 /// A job's inputs by their path in a task's folder.
 #[derive(Default)]
 pub struct Inputs {
     pub files: BTreeMap<String, Input>,
-    /// The outputs that are plain paths. An input folder often has those of the previous run, which are left out.
+    /// The outputs that are plain paths. An input in one of them is writable, as it would be here.
     outputs: Vec<String>,
 }
 
@@ -44,36 +68,34 @@ impl Inputs {
     }
 
     /// Adds the value of one `--input`: `PATH`, `PATH=NAME` or a pattern.
-    pub fn add_option(&mut self, text: &str) -> Result<(), Failure> {
+    pub fn add_option(&mut self, text: &str, role: Role) -> Result<(), Failure> {
         let exists = |path: &str| Path::new(path).symlink_metadata().is_ok();
         match text.rsplit_once('=').filter(|_| !exists(text)) {
             Some((path, name)) => {
                 let invalid = || Failure::usage(format!("`--input {text}`: `{name}` is outside the task's folder"));
                 let name = relative(name).ok_or_else(|| invalid().with_fix("use a relative name without `..`"))?;
                 let name = if name.is_empty() && !Path::new(path).is_dir() { last_component(path) } else { name };
-                self.add(path, &name, true)
+                self.add(path, &name, role)
             }
             None if !exists(text) && text.contains(['*', '?', '[']) => {
                 let paths = each::matches(Path::new(text));
                 let paths = paths.map_err(|detail| Failure::usage(format!("`--input {text}`: {detail}")))?;
-                paths.iter().try_for_each(|path| self.add(path, &default_name(path), true))
+                paths.iter().try_for_each(|path| self.add(path, &default_name(path), role))
             }
-            None => self.add(text, &default_name(text), true),
+            None => self.add(text, &default_name(text), role),
         }
     }
 
-    /// Adds a file or a pipe, or all files in a folder, following symbolic links. An empty `name` is the task's folder.
-    pub fn add(&mut self, path: &str, name: &str, is_shared: bool) -> Result<(), Failure> {
+    /// Adds a file or a pipe, or all that is in a folder. An empty `name` is the task's folder.
+    ///
+    /// A relative link that stays inside that folder remains a link. Any other is followed.
+    pub fn add(&mut self, path: &str, name: &str, role: Role) -> Result<(), Failure> {
         let local = Path::new(path);
         let metadata = fs::metadata(local).map_err(|error| unreadable(local, &error))?;
         if !metadata.is_file() && !metadata.is_dir() {
             return self.add_pipe(fs::File::open(local).map_err(|error| unreadable(local, &error))?, path, name);
         }
-        match self.walk(local, name, is_shared, &mut Vec::new())? {
-            0 => Err(Failure::usage(format!("the input folder `{path}` has no files"))
-                .with_fix("leave it out, and have the program create it")),
-            _ => Ok(()),
-        }
+        self.walk(local, name, name, role, &mut Vec::new())
     }
 
     /// Adds what can be read from `pipe` as a shared file.
@@ -85,25 +107,25 @@ impl Inputs {
             let failure = Failure::usage(format!("{label} exceeds {} MiB", PIPE_BYTES_MAX >> 20));
             return Err(failure.with_fix("write it to a file, and pass that with `--input`"));
         }
-        self.insert(
-            name,
-            Input { source: Source::Memory(contents.into()), bytes, is_executable: false, is_shared: true },
-        )
+        self.insert(name, Input::new(Source::Memory(contents.into()), Role::SHARED))
     }
 
-    /// Returns the number of files found. `ancestors` has the device and inode of the folders above `path`.
+    /// `root` is the name of the folder that the user has named or a link has led to.
+    /// `ancestors` has the device and inode of the folders above `path`.
     fn walk(
         &mut self,
         path: &Path,
         name: &str,
-        is_shared: bool,
+        root: &str,
+        role: Role,
         ancestors: &mut Vec<(u64, u64)>,
-    ) -> Result<usize, Failure> {
+    ) -> Result<(), Failure> {
         let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
         if metadata.is_file() {
             let (bytes, is_executable) = (metadata.len(), metadata.mode() & 0o111 != 0);
-            self.insert(name, Input { source: Source::File(path.into()), bytes, is_executable, is_shared })?;
-            return Ok(1);
+            let mtime_ns = TreeEntry::mtime_ns_of(metadata.mtime(), metadata.mtime_nsec());
+            return self
+                .insert(name, Input { source: Source::File(path.into()), bytes, is_executable, mtime_ns, role });
         }
         let invalid = |why: &str| {
             let fix = "remove it, or name only the files and folders that the program needs";
@@ -116,31 +138,46 @@ impl Inputs {
             return Err(invalid("links to a folder that contains it"));
         }
         ancestors.push(identity);
-        let mut count = 0;
+
         for entry in fs::read_dir(path).map_err(|error| unreadable(path, &error))? {
             let entry = entry.map_err(|error| unreadable(path, &error))?;
             let child = entry.file_name().into_string().map_err(|_| invalid("has a file whose name is not UTF-8"))?;
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
-            match self.outputs.contains(&child) {
-                true => output::warn(&format!("`{child}` is not uploaded, because it is an output")),
-                false => count += self.walk(&entry.path(), &child, is_shared, ancestors)?,
+            let within = child[root.len()..].trim_start_matches('/');
+            match fs::read_link(entry.path()).map(|target| target.into_os_string().into_string()) {
+                Ok(Ok(target)) if resolve_link(within, &target).is_some() => {
+                    self.insert(&child, Input::new(Source::Link(target), role))?
+                }
+                link => self.walk(&entry.path(), &child, if link.is_ok() { &child } else { root }, role, ancestors)?,
             }
         }
         ancestors.pop();
-        Ok(count)
+        if name.is_empty() || self.contains(name) {
+            Ok(())
+        } else {
+            self.insert(name, Input::new(Source::Folder, role))
+        }
     }
 
-    fn insert(&mut self, name: &str, input: Input) -> Result<(), Failure> {
+    pub fn is_output(&self, name: &str) -> bool {
+        self.outputs.iter().any(|output| Path::new(name).starts_with(output))
+    }
+
+    fn insert(&mut self, name: &str, mut input: Input) -> Result<(), Failure> {
+        input.role.is_writable |= self.is_output(name);
         match self.files.get_mut(name) {
-            Some(known) if is_same(&known.source, &input.source) => known.is_shared |= input.is_shared,
+            Some(known) if is_same(&known.source, &input.source) => {
+                known.role.is_shared |= input.role.is_shared;
+                known.role.is_writable |= input.role.is_writable;
+            }
             Some(_) => {
                 let failure = Failure::usage(format!("two different inputs would be named `{name}`"));
                 return Err(failure.with_fix("rename one with `--input PATH=NAME`"));
             }
             None => drop(self.files.insert(name.into(), input)),
         }
-        if self.files.len() > INPUTS_MAX {
-            let failure = Failure::usage(format!("the inputs have more than {INPUTS_MAX} files"));
+        if self.files.len() > TREE_ENTRIES_MAX {
+            let failure = Failure::usage(format!("the inputs have more than {TREE_ENTRIES_MAX} files"));
             return Err(failure.with_fix("put small files into an archive, and unpack it in the task"));
         }
         Ok(())
@@ -149,7 +186,9 @@ impl Inputs {
     /// Returns whether tasks have a file or folder with this normalized path.
     pub fn contains(&self, name: &str) -> bool {
         let folder = format!("{name}/");
+        let is_link = |end| self.files.get(&name[..end]).is_some_and(|input| matches!(input.source, Source::Link(_)));
         self.files.contains_key(name)
+            || name.match_indices('/').any(|(end, _)| is_link(end))
             || self.files.range(folder.clone()..).next().is_some_and(|(path, _)| path.starts_with(&folder))
     }
 
@@ -170,9 +209,12 @@ fn is_same(one: &Source, other: &Source) -> bool {
 }
 
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    let path = path.to_string_lossy();
+    let (is_link, path) = (path.is_symlink(), path.to_string_lossy());
     let failure = Failure::usage(format!("cannot read the input {}: {error}", shell_word(&path)));
     match error.kind() {
+        std::io::ErrorKind::NotFound if is_link => {
+            failure.with_fix("it is a broken symbolic link; remove or repair it")
+        }
         std::io::ErrorKind::NotFound => failure.with_fix("check the path, which is relative to the current folder"),
         _ => failure,
     }
@@ -221,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_keeps_executable_bits_and_omits_earlier_outputs() {
+    fn folder_keeps_executable_bits_and_earlier_outputs_are_writable() {
         let directory = tempfile::tempdir().expect("a directory");
         let root = directory.path();
         fs::create_dir(root.join("bin")).expect("a folder");
@@ -232,15 +274,18 @@ mod tests {
         symlink("data", root.join("link")).expect("a link");
         let option = format!("{}=.", root.display());
         let mut inputs = Inputs::new(&["./plot.png".into()]);
-        inputs.add_option(&option).expect("a readable folder");
+        inputs.add_option(&option, Role::SHARED).expect("a readable folder");
         let found: Vec<_> = inputs.files.iter().map(|(name, input)| (name.as_str(), input.is_executable)).collect();
-        assert_eq!(found, [("bin/sim", true), ("data", false), ("link", false)]);
+        assert_eq!(found, [("bin/sim", true), ("data", false), ("link", false), ("plot.png", false)]);
+        assert!(inputs.files["plot.png"].role.is_writable && !inputs.files["data"].role.is_writable);
         assert!(inputs.contains("bin") && !inputs.contains("bi"));
 
-        let clash = inputs.add_option(&format!("{}/plot.png=data", root.display())).expect_err("the name is taken");
+        let clash = inputs
+            .add_option(&format!("{}/plot.png=data", root.display()), Role::SHARED)
+            .expect_err("the name is taken");
         assert!(clash.to_string().contains("two different inputs"), "{clash}");
-        symlink("..", root.join("bin/up")).expect("a link");
-        let cycle = Inputs::default().add_option(&option).expect_err("a cycle");
+        symlink(root, root.join("bin/up")).expect("a link");
+        let cycle = Inputs::default().add_option(&option, Role::SHARED).expect_err("a cycle");
         assert!(cycle.to_string().contains("bin/up"), "{cycle}");
     }
 }

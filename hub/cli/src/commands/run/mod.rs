@@ -27,8 +27,8 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let Prepared { body, blobs, task_count } = request::prepare(options, after)?;
     // A folder that cannot be created should not be discovered after hours of computing.
     let save = options.save.as_deref().or(options.is_single().then_some(".".as_ref()));
-    let save = save.filter(|_| !options.outputs.is_empty());
-    let save = save.map(|folder| Save::new(folder, Existing::Replace(&options.outputs))).transpose()?;
+    let save = save.filter(|_| !options.all_outputs().is_empty());
+    let save = save.map(|folder| Save::new(folder, Existing::Replace(&options.all_outputs()))).transpose()?;
     let has_warned = options.ignores_stdin() && arguments::warn_about_stdin();
     upload::all(session, blobs).await?;
 

@@ -41,6 +41,7 @@ Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 1
 #[derive(Args)]
 #[command(help_template = HELP, after_help = AFTER_HELP, disable_help_flag = true, arg_required_else_help = true)]
 #[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
+#[command(group = clap::ArgGroup::new("kept").multiple(true))]
 pub struct RunOptions {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of
     /// stdin); repeat for a grid
@@ -49,11 +50,20 @@ pub struct RunOptions {
     /// Files or folders that every task gets, read-only; '{NAME}' gives each task the file that its row names
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub inputs: Vec<String>,
+    /// Like --input, but each task gets a private copy that it can change
+    #[arg(long = "writable-input", value_name = "PATH[=NAME]", num_args = 1..)]
+    pub writable_inputs: Vec<String>,
     /// A file, folder or glob that the program writes and you want to keep (repeatable)
-    #[arg(long = "output", value_name = "PATH")]
+    #[arg(long = "output", value_name = "PATH", group = "kept")]
     pub outputs: Vec<String>,
+    /// Like --output, but a task need not produce it
+    #[arg(long = "optional-output", value_name = "PATH", group = "kept")]
+    pub optional_outputs: Vec<String>,
+    /// Keep all of stdout as this output file, in place of a log
+    #[arg(long, value_name = "PATH", group = "kept")]
+    pub stdout: Option<String>,
     /// Download the outputs to this folder [default without --each: the current folder]
-    #[arg(long, value_name = "DIR", requires = "outputs")]
+    #[arg(long, value_name = "DIR", requires = "kept")]
     pub save: Option<PathBuf>,
     /// Submit the job and return at once
     #[arg(long, conflicts_with = "save")]
@@ -101,6 +111,10 @@ pub struct RunOptions {
 }
 
 impl RunOptions {
+    pub fn all_outputs(&self) -> Vec<String> {
+        self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs).cloned().collect()
+    }
+
     /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
     pub fn is_single(&self) -> bool {
         self.each.is_empty() && !self.detach

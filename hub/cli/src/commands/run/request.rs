@@ -1,6 +1,7 @@
 //! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
 
 use super::arguments;
+use super::inputs::Role;
 use super::inputs::{self, Inputs};
 use super::options::RunOptions;
 use super::upload::{self, Blobs};
@@ -47,18 +48,19 @@ struct Parameters {
 pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
     check_options(options)?;
     let (mut inputs, mut parameters, mut blobs) =
-        (Inputs::new(&options.outputs), Parameters::default(), Blobs::default());
-    let mut per_task = BTreeSet::new();
-    for text in &options.inputs {
+        (Inputs::new(&options.all_outputs()), Parameters::default(), Blobs::default());
+    let mut per_task = BTreeMap::new();
+    let writable = options.writable_inputs.iter().map(|text| (text, true));
+    for (text, is_writable) in options.inputs.iter().map(|text| (text, false)).chain(writable) {
         match arguments::placeholder(text) {
-            Some(name) => drop(per_task.insert(name)),
-            None => inputs.add_option(text)?,
+            Some(name) => drop(per_task.insert(name, Role { is_shared: false, is_writable })),
+            None => inputs.add_option(text, Role { is_shared: true, is_writable })?,
         }
     }
     for text in &options.each {
         parameters.add(text, &per_task, &mut inputs, &mut blobs)?;
     }
-    if let Some(name) = per_task.iter().find(|name| parameters.file_parameters.iter().all(|known| known != *name)) {
+    if let Some(name) = per_task.keys().find(|name| parameters.file_parameters.iter().all(|known| known != *name)) {
         let failure = Failure::usage(format!("`--input {{{name}}}`: no table or list has a parameter named `{name}`"));
         let use_column = "use the name of a column whose values are the paths of files or folders";
         return Err(failure.with_fix(if options.each.is_empty() { ADD_EACH } else { use_column }));
@@ -105,7 +107,7 @@ impl Parameters {
     fn add(
         &mut self,
         text: &str,
-        per_task: &BTreeSet<&str>,
+        per_task: &BTreeMap<&str, Role>,
         inputs: &mut Inputs,
         blobs: &mut Blobs,
     ) -> Result<(), Failure> {
@@ -117,7 +119,8 @@ impl Parameters {
             Each::Inline(axis) => self.axes.push(axis),
             Each::Files { name, paths } => {
                 let values = inputs::names_of_matches(&paths);
-                paths.iter().zip(&values).try_for_each(|(path, value)| inputs.add(path, value, false))?;
+                let role = per_task.get(&*name).copied().unwrap_or(Role { is_shared: false, is_writable: false });
+                paths.iter().zip(&values).try_for_each(|(path, value)| inputs.add(path, value, role))?;
                 self.file_parameters.push(name.clone());
                 self.add_values(name, values, blobs);
             }
@@ -137,10 +140,10 @@ impl Parameters {
         &mut self,
         name: &str,
         values: &mut dyn Iterator<Item = &str>,
-        per_task: &BTreeSet<&str>,
+        per_task: &BTreeMap<&str, Role>,
         inputs: &mut Inputs,
     ) -> Result<(), Failure> {
-        if !per_task.contains(name) {
+        if !per_task.contains_key(name) {
             self.first_values.extend(values.next().map(|value| (name.into(), value.into())));
             return Ok(());
         }
@@ -152,7 +155,7 @@ impl Parameters {
                 let fix = "write paths relative to the current folder, such as `data/a.txt`";
                 Failure::usage(format!("{context}: {value:?} {why}")).with_fix(fix)
             })?;
-            inputs.add(value, value, false).map_err(|failure| failure.with_context(&context))?;
+            inputs.add(value, value, per_task[name]).map_err(|failure| failure.with_context(&context))?;
         }
         self.file_parameters.push(name.into());
         Ok(())
@@ -185,6 +188,8 @@ fn spec(options: &RunOptions, parameters: &Parameters) -> Result<Spec, Failure> 
         inputs: None,
         file_parameters: parameters.file_parameters.clone(),
         outputs: options.outputs.clone(),
+        optional_outputs: options.optional_outputs.clone(),
+        stdout: options.stdout.clone(),
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
         deterministic: options.deterministic,
         seed: options.seed.unwrap_or_default(),

@@ -1,17 +1,21 @@
 //! `forge job retry --input`: the input files of an earlier job, with some replaced or added.
 
 use super::inputs::Inputs;
+use super::inputs::Role;
 use super::upload::{self, Blobs};
 use crate::jobs::command_output;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use forge_adapters::command::InputFile;
+use forge_adapters::command::manifest;
 use forge_api::job::Job;
 use forge_api::readable::counted;
-use forge_client::{Request, parse_json};
+use forge_client::Request;
 use forge_event::Digest;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 /// Uploads the files that `options` name, and returns the digest of a manifest that also has the job's other inputs.
 ///
@@ -22,18 +26,31 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
         Failure::usage(format!("`--input` needs a command job, but {id} is a `{}` job", job.kind))
             .with_fix("submit a new job with the other files")
     })?;
-    let mut inputs = Inputs::new(&spec.outputs);
-    options.iter().try_for_each(|text| inputs.add_option(text))?;
+    let mut inputs = Inputs::new(&Vec::from_iter(spec.all_outputs().cloned()));
+    options.iter().try_for_each(|text| inputs.add_option(text, Role::SHARED))?;
     let earlier: Vec<InputFile> = match spec.inputs {
-        Some(digest) => parse_json(&session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes)?,
+        Some(digest) => {
+            let encoded = session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes;
+            if Digest::of(&encoded) != digest {
+                return Err(forge_client::Error::DigestMismatch(digest).into());
+            }
+            manifest::decode(&encoded).map_err(anyhow::Error::from)?
+        }
         None => Vec::new(),
     };
-    let mut kept: BTreeMap<String, InputFile> = earlier.into_iter().map(|file| (file.path.clone(), file)).collect();
+    let writable = earlier.iter().filter(|file| file.is_writable);
+    let writable_folders: BTreeSet<PathBuf> =
+        writable.filter_map(|file| Some(file.path().rsplit_once('/')?.0.into())).collect();
+    let mut kept: BTreeMap<String, InputFile> =
+        earlier.into_iter().map(|file| (file.entry.path.clone(), file)).collect();
     let mut added = Vec::new();
     for (path, input) in &mut inputs.files {
         match kept.remove(path) {
-            Some(replaced) => input.is_shared = replaced.shared,
-            None => added.push(path.clone()),
+            Some(replaced) => input.role = Role { is_shared: replaced.is_shared, is_writable: replaced.is_writable },
+            None => {
+                input.role.is_writable |= Path::new(path).ancestors().any(|folder| writable_folders.contains(folder));
+                added.push(path.clone());
+            }
         }
     }
     // A file that was meant to replace another, but has a different name, would otherwise go unnoticed.

@@ -1,6 +1,7 @@
 //! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
 
 use super::RunOptions;
+use super::inputs::Inputs;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
 use crate::session::Session;
@@ -9,11 +10,14 @@ use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
+use forge_api::readable::counted;
 use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
+use forge_api::tree::{FileType, InputTree};
 use forge_client::Request;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -83,9 +87,10 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, save: Option<
         tasks::print_rows(session, &job, false).await?;
     }
     let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/0"))).await?;
-    if let Some(mut save) = save {
+    if let Some(save) = save {
         save.add_tasks(session, id, std::slice::from_ref(&task)).await?;
         save.finish(id)?;
+        warn_of_deleted_inputs(session, options, id, &task).await?;
     }
     let code = exit_code(&job, &task)?;
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
@@ -93,10 +98,32 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, save: Option<
     // A pipeline must not take a damaged result for a good one.
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {
         let detail = format!("{id} succeeded, but its stdout was not relayed exactly");
-        return Err(Failure::new(RUN_FAILED, "incomplete-output", detail)
-            .with_fix("have the program write to a file, and name that with `--output`"));
+        return Err(
+            Failure::new(RUN_FAILED, "incomplete-output", detail).with_fix("keep all of it with `--stdout FILE`")
+        );
     }
     Ok(code)
+}
+
+/// Saving never deletes, which matters in a folder such as a Git repository.
+async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
+    if task.outputs.is_empty() || (options.inputs.is_empty() && options.writable_inputs.is_empty()) {
+        return Ok(());
+    }
+    let given: InputTree = session.client.json(Request::get(format!("/v1/jobs/{id}/inputs"))).await?;
+    let (declared, kept) = (
+        Inputs::new(&options.all_outputs()),
+        BTreeSet::from_iter(task.outputs.iter().map(|output| &output.entry.path)),
+    );
+    let paths = given.files.iter().filter(|file| file.r#type != FileType::Folder).map(|file| &file.path);
+    let deleted = Vec::from_iter(paths.filter(|path| declared.is_output(path) && !kept.contains(path)));
+    if let Some(first) = deleted.first() {
+        output::warn(&format!(
+            "the task deleted {}, such as `{first}`, but saving deletes nothing here; for an exact copy, run `forge job result {id} --save NEW_DIR`",
+            counted(deleted.len() as u64, "input file")
+        ));
+    }
+    Ok(())
 }
 
 async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {

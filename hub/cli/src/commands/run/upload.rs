@@ -2,14 +2,17 @@
 //!
 //! Small files share a blob, called a pack, because each blob costs a request, an event and an fsync.
 
+use super::inputs::Input;
 use super::inputs::{Inputs, Source};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::progress::Progress;
 use bytes::Bytes;
 use forge_adapters::command::InputFile;
+use forge_adapters::command::{EntryKind, Slice, TreeEntry, manifest};
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_api::{Code, readable};
+use forge_client::Keep;
 use forge_client::{Request, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
@@ -46,8 +49,8 @@ struct Blob {
 struct Pack {
     parts: Vec<Source>,
     hasher: blake3::Hasher,
-    /// The entries of the manifest that get this pack's digest.
-    entries: Vec<usize>,
+    /// The name, the digest and the place of each part.
+    files: Vec<(String, Digest, Slice)>,
 }
 
 impl Blobs {
@@ -58,7 +61,7 @@ impl Blobs {
     }
 
     pub fn add_manifest(&mut self, manifest: &[InputFile]) -> Digest {
-        self.add("inputs.json", serde_json::to_vec(manifest).expect("a manifest serializes to JSON").into())
+        self.add("inputs.json", manifest::encode(manifest).into())
     }
 
     /// Reads all inputs, and returns their manifest. Identical files are stored once.
@@ -67,69 +70,69 @@ impl Blobs {
     }
 
     fn add_packed(&mut self, inputs: &Inputs, mean_bytes: u64) -> Result<Vec<InputFile>, Failure> {
-        let mut manifest = manifest_without_blobs(inputs);
+        let mut manifest = Vec::new();
         // A task should not have to download other tasks' files to get the shared ones.
         for is_shared in [true, false] {
-            let (mut pack, mut first_entries, mut copies) = (Pack::default(), BTreeMap::new(), Vec::new());
-            for (at, input) in inputs.files.values().enumerate().filter(|(_, input)| input.is_shared == is_shared) {
-                let contents = match &input.source {
-                    Source::File(path) if input.bytes > PACKED_BYTES_MAX => {
-                        manifest[at].digest = hash_file(path)?;
-                        let (name, parts) = (manifest[at].path.clone(), vec![input.source.clone()]);
-                        self.0.insert(manifest[at].digest, Blob { name, parts, bytes: input.bytes });
-                        continue;
-                    }
-                    source => read(source)?,
-                };
-                let (digest, bytes) = (Digest::of(&contents), contents.len() as u64);
-                manifest[at].bytes = bytes;
-                let first = *first_entries.entry(digest).or_insert(at);
-                if first != at || bytes == 0 {
-                    copies.push((at, first));
+            let (mut pack, mut places, mut files) = (Pack::default(), BTreeMap::new(), Vec::new());
+            for (name, input) in inputs.files.iter().filter(|(_, input)| input.role.is_shared == is_shared) {
+                if let Source::File(path) = &input.source
+                    && input.bytes > PACKED_BYTES_MAX
+                {
+                    let (digest, bytes) = (hash_file(path)?, input.bytes);
+                    self.0.insert(digest, Blob { name: name.clone(), parts: vec![input.source.clone()], bytes });
+                    manifest.push(entry(name, input, digest, Slice { digest, offset: 0, bytes }));
                     continue;
                 }
-                manifest[at].offset = pack.hasher.count();
+                let contents = read(&input.source)?;
+                let (digest, bytes) = (Digest::of(&contents), contents.len() as u64);
+                files.push((name, input, digest));
+                if bytes == 0 || places.contains_key(&digest) {
+                    continue;
+                }
+                places.insert(digest, Slice::default());
+                pack.files.push((name.clone(), digest, Slice { digest, offset: pack.hasher.count(), bytes }));
                 pack.hasher.update(&contents);
                 pack.parts.push(input.source.clone());
-                pack.entries.push(at);
                 // The contents decide where a pack ends, so editing one file leaves the other packs as they were.
                 let random = u64::from(u32::from_le_bytes([digest.0[0], digest.0[1], digest.0[2], digest.0[3]]));
                 if random % mean_bytes < bytes || pack.hasher.count() >= PACK_FACTOR_MAX * mean_bytes {
-                    self.add_pack(std::mem::take(&mut pack), &mut manifest);
+                    self.add_pack(std::mem::take(&mut pack), &mut places);
                 }
             }
-            self.add_pack(pack, &mut manifest);
-            for (at, first) in copies {
-                (manifest[at].digest, manifest[at].offset) = (manifest[first].digest, manifest[first].offset);
-            }
+            self.add_pack(pack, &mut places);
+            manifest.extend(files.into_iter().map(|(name, input, digest)| {
+                entry(name, input, digest, places.get(&digest).copied().unwrap_or_default())
+            }));
         }
         Ok(manifest)
     }
 
-    fn add_pack(&mut self, Pack { parts, hasher, entries }: Pack, manifest: &mut [InputFile]) {
-        let name = match entries[..] {
+    fn add_pack(&mut self, Pack { parts, hasher, files }: Pack, places: &mut BTreeMap<Digest, Slice>) {
+        let name = match &files[..] {
             [] => return,
-            [only] => manifest[only].path.clone(),
+            [(only, ..)] => only.clone(),
             _ => "inputs.pack".into(),
         };
         let digest = Digest(*hasher.finalize().as_bytes());
-        entries.into_iter().for_each(|at| manifest[at].digest = digest);
+        places.extend(files.into_iter().map(|(_, file, slice)| (file, Slice { digest, ..slice })));
         self.0.insert(digest, Blob { name, parts, bytes: hasher.count() });
     }
 }
 
-/// Returns a manifest that can be validated before any file is read. Its digests are that of the empty file.
+/// Returns a manifest that can be validated before any file is read. Its files are empty.
 pub fn manifest_without_blobs(inputs: &Inputs) -> Vec<InputFile> {
     let digest = Digest::of(&[]);
-    let entries = inputs.files.iter().map(|(path, input)| InputFile {
-        path: path.clone(),
-        digest,
-        offset: 0,
-        bytes: input.bytes,
-        executable: input.is_executable,
-        shared: input.is_shared,
-    });
-    entries.collect()
+    inputs.files.iter().map(|(path, input)| entry(path, input, digest, Slice::default())).collect()
+}
+
+fn entry(path: &str, input: &Input, digest: Digest, stored: Slice) -> InputFile {
+    let kind = match &input.source {
+        Source::File(_) | Source::Memory(_) => EntryKind::File { digest, is_executable: input.is_executable, stored },
+        Source::Folder => EntryKind::Folder,
+        Source::Link(target) => EntryKind::Link { target: target.clone() },
+    };
+    let entry = TreeEntry { path: path.into(), kind, mtime_ns: input.mtime_ns };
+    InputFile { entry, is_shared: input.role.is_shared, is_writable: input.role.is_writable }
 }
 
 fn read(source: &Source) -> Result<Bytes, Failure> {
@@ -138,6 +141,7 @@ fn read(source: &Source) -> Result<Bytes, Failure> {
     match source {
         Source::File(path) => std::fs::read(path).map(Bytes::from).map_err(|error| failure(path, error)),
         Source::Memory(contents) => Ok(contents.clone()),
+        Source::Folder | Source::Link(_) => Ok(Bytes::new()),
     }
 }
 
@@ -172,7 +176,7 @@ pub async fn all(session: &Session, Blobs(mut blobs): Blobs) -> Result<(), Failu
 async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
     let uploaded = match &blob.parts[..] {
         [Source::File(path)] if blob.bytes > PACKED_BYTES_MAX => {
-            session.client.put_file(*digest, path, sent.clone()).await.map(drop)
+            session.client.put_file(*digest, path, Keep::WithJobs, sent.clone()).await.map(drop)
         }
         parts => {
             let contents = parts.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat();
@@ -218,6 +222,7 @@ mod tests {
         let packs: BTreeMap<Digest, Vec<u8>> =
             blobs.0.values().map(whole).map(|pack| (Digest::of(&pack), pack)).collect();
         for (file, entry) in manifest.iter().enumerate().skip(2) {
+            let entry = entry.entry.stored().expect("it has contents");
             assert!(packs[&entry.digest][entry.offset as usize..][..entry.bytes as usize] == contents(file), "{file}");
         }
 

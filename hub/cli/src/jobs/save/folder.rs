@@ -33,8 +33,8 @@ impl Folder {
         Ok(Folder(rustix::fs::open(path, DIRECTORY, Mode::empty())?))
     }
 
-    /// Creates the folders of `path`, and an empty file that will get that path.
-    pub fn stage(&self, path: &str, is_executable: bool) -> io::Result<Staged> {
+    /// Creates the folders of `path`, and returns the innermost one with the last name.
+    fn enter(&self, path: &str) -> io::Result<(OwnedFd, String)> {
         check_path(path).map_err(|why| io::Error::other(format!("the path {why}")))?;
         let mut names = path.split('/');
         let name = names.next_back().unwrap_or_default().to_owned();
@@ -50,6 +50,43 @@ impl Folder {
                 error => error.into(),
             })?;
         }
+        Ok((directory, name))
+    }
+
+    pub fn add_folder(&self, path: &str) -> io::Result<()> {
+        self.enter(&format!("{path}/-")).map(drop)
+    }
+
+    /// Creates a symbolic link. If it `may_replace`, it takes the place of a file or another link.
+    pub fn add_link(&self, path: &str, target: &str, may_replace: bool) -> io::Result<()> {
+        let (directory, name) = self.enter(path)?;
+        if rustix::fs::readlinkat(&directory, &name, Vec::new()).is_ok_and(|old| old.as_bytes() == target.as_bytes()) {
+            return Ok(());
+        }
+        if may_replace {
+            // Whatever remains in the way is reported below.
+            let _ = rustix::fs::unlinkat(&directory, &name, AtFlags::empty());
+        }
+        Ok(rustix::fs::symlinkat(target, &directory, &name)?)
+    }
+
+    /// Returns whether anything has this path.
+    pub fn has(&self, path: &str) -> bool {
+        rustix::fs::statat(&self.0, path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+    }
+
+    /// Makes everything on the folder's file system durable.
+    pub fn sync(&self) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        rustix::fs::syncfs(&self.0)?;
+        #[cfg(not(target_os = "linux"))]
+        rustix::fs::sync();
+        Ok(())
+    }
+
+    /// Creates the folders of `path`, and an empty file that will get that path.
+    pub fn stage(&self, path: &str, is_executable: bool) -> io::Result<Staged> {
+        let (directory, name) = self.enter(path)?;
         let temporary = format!(".forge-{:016x}.part", rand::random::<u64>());
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file =

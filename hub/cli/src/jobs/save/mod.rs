@@ -1,26 +1,39 @@
 //! `--save`: downloads the files of a job, of its tasks or of a sweep into a folder.
 
 mod folder;
+mod links;
 pub mod results;
+mod unpack;
 
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
-use crate::terminal::output::{self, join};
+use crate::terminal::output::{self};
 use folder::{Folder, Staged};
 use forge_adapters::command::Pattern;
+use forge_api::Code;
 use forge_api::readable::{bytes, counted};
 use forge_api::task::{Task, TaskOutput};
-use forge_client::encode;
+use forge_api::tree::{FileEntry, FileType};
+use forge_client::Request;
 use forge_event::Digest;
+use futures::TryStreamExt;
 use futures::{StreamExt, stream};
+use links::Links;
 use std::collections::HashSet;
 use std::fs::File;
+use std::fs::Permissions;
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+use unpack::Unpacker;
 
 /// Number of concurrent downloads.
 const DOWNLOADS_MAX: usize = 8;
+/// So many files are synced one by one. Beyond that, it is faster to sync the file system at the end.
+const SYNCED_MAX: usize = 256;
 /// Maximum number of files that are named as not saved.
 const REPORTED_MAX: u64 = 10;
 
@@ -32,24 +45,14 @@ pub enum Existing<'a> {
     Replace(&'a [String]),
 }
 
-/// A file to save.
-struct Download {
-    /// Its path in the folder.
-    name: String,
-    url: String,
-    bytes: u64,
-    is_executable: bool,
-    /// The digest of its contents, if the hub has reported one.
-    digest: Option<Digest>,
-}
-
 /// A folder that files are being saved to. A file that cannot have its name is reported, and does not stop the others.
 pub struct Save {
     folder: Folder,
     path: PathBuf,
     /// `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
-    tally: Tally,
+    started: SystemTime,
+    tally: Mutex<Tally>,
 }
 
 #[derive(Default)]
@@ -59,6 +62,7 @@ struct Tally {
     bytes: u64,
     replaced: u64,
     skipped: u64,
+    has_lost_files: bool,
 }
 
 impl Save {
@@ -70,76 +74,133 @@ impl Save {
             Existing::Keep => None,
             Existing::Replace(outputs) => Some(outputs.iter().map(|output| pattern_for_any_task(output)).collect()),
         };
-        Ok(Save { folder, path: path.into(), declared, tally: Tally::default() })
+        Ok(Save { folder, path: path.into(), declared, started: SystemTime::now(), tally: Mutex::default() })
     }
 
     /// Says how much has been saved.
     pub fn summary(&self) -> String {
-        let Tally { saved, replaced, .. } = &self.tally;
-        let (files, size, path) = (counted(saved.len() as u64, "file"), bytes(self.tally.bytes), self.path.display());
+        let Tally { saved, replaced, bytes: size, .. } = &*self.tally();
+        let (files, size, path) = (counted(saved.len() as u64, "file"), bytes(*size), self.path.display());
         let replaced = if *replaced > 0 { format!(", replacing {replaced}") } else { String::new() };
         format!("saved {files} ({size}) to {path}{replaced}")
     }
 
-    /// Saves the outputs of some tasks.
-    pub async fn add_tasks(&mut self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
-        let mut files = Vec::new();
-        for (task, output) in tasks.iter().flat_map(|task| task.outputs.iter().map(|output| (task.task, output))) {
-            let TaskOutput { path, saved_path: name, bytes, executable: is_executable } = output.clone();
-            let url = format!("/v1/jobs/{job}/tasks/{task}/files/{}", join(path.split('/'), "/", encode));
-            match check(self.declared.as_deref(), task, output) {
-                Ok(()) => files.push(Download { name, url, bytes, is_executable, digest: None }),
-                Err(error) => self.tally.skip(&name, &self.path, &error),
-            }
-        }
-        self.download(session, &files).await
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn download(&mut self, session: &Session, files: &[Download]) -> Result<(), Failure> {
-        let folder = &self.folder;
-        let download = async |file: &Download| -> Result<io::Result<Option<Staged>>, Failure> {
-            let staged = match folder.stage(&file.name, file.is_executable) {
-                Ok(staged) => staged,
-                Err(error) => return Ok(Err(error)),
-            };
-            let is_intact = |local: &File| file.digest.map(|digest| hash(local).is_ok_and(|hash| hash == digest.0));
-            if staged.existing().ok().flatten().and_then(|existing| is_intact(&existing)) == Some(true) {
-                return Ok(Ok(None));
+    /// Reports a file if it was not saved.
+    fn note(&self, name: &str, saved: io::Result<()>) {
+        saved.unwrap_or_else(|error| self.tally().skip(name, &self.path, &error));
+    }
+
+    /// Saves the outputs of some tasks.
+    pub async fn add_tasks(&self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
+        stream::iter(tasks)
+            .map(|task| self.add_task(session, job, task))
+            .buffer_unordered(DOWNLOADS_MAX)
+            .try_collect()
+            .await
+    }
+
+    async fn add_task(&self, session: &Session, job: &str, task: &Task) -> Result<(), Failure> {
+        let (url, mut outputs) = (format!("/v1/jobs/{job}/tasks/{}", task.task), task.outputs.clone());
+        if outputs.len() < task.output_count as usize {
+            match session.client.json::<Task>(Request::get(&url)).await {
+                Ok(task) => outputs = task.outputs,
+                Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
             }
-            session.client.download_into(&file.url, file.bytes, &staged.file).await?;
-            if is_intact(&staged.file) == Some(false) {
-                return Err(Failure::new(OTHER, "digest-mismatch", format!("checksum mismatch in {:?}", file.name)));
+        }
+        let admit = |output: &TaskOutput| check(self.declared.as_deref(), task.task, output);
+        let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
+        let links = Links::prepare(self, task.task, &outputs);
+        for file in self.download(session, &format!("{url}/files"), &files, &admit).await? {
+            let path = forge_client::encode(&file.entry.path);
+            self.download(session, &format!("{url}/files/{path}"), &[file], &admit).await?;
+        }
+        links.create();
+        Ok(())
+    }
+
+    /// Saves the files whose contents `url` serves one after another, except those that it does not `admit`.
+    ///
+    /// If the download ends at a lost file, this returns the remaining ones, which have to be tried one by one.
+    async fn download<'f>(
+        &self,
+        session: &Session,
+        url: &str,
+        files: &'f [&'f TaskOutput],
+        admit: &unpack::Admit<'_>,
+    ) -> Result<&'f [&'f TaskOutput], Failure> {
+        if self.declared.is_none() && files.iter().all(|file| admit(file).is_ok() && self.keep_existing(file).is_some())
+        {
+            return Ok(&[]);
+        }
+        let mut unpacker = Unpacker::new(self, files, admit);
+        let mut received = unpacker.write(&[]);
+        if received.is_ok() && !unpacker.rest().is_empty() {
+            received = session.client.receive(url, &mut |chunk| unpacker.write(chunk)).await.map(drop);
+        }
+        match received {
+            Ok(()) if unpacker.rest().is_empty() => Ok(&[]),
+            Err(forge_client::Error::Problem(problem)) if problem.code == Code::BlobLost && files.len() > 1 => {
+                Ok(&files[files.len() - unpacker.rest().len()..])
             }
-            // The user may delete the job next, which makes this the only copy.
-            let synced = tokio::task::spawn_blocking(|| staged.file.sync_all().map(|()| Some(staged)));
-            Ok(synced.await.expect("syncing a file does not panic"))
-        };
-        let mut downloads = stream::iter(files).map(download).buffered(DOWNLOADS_MAX).zip(stream::iter(files));
-        while let Some((staged, file)) = downloads.next().await {
-            let Some(staged) = staged?.transpose() else { continue };
-            if let Err(error) = staged.and_then(|staged| self.tally.commit(staged, self.declared.is_some())) {
-                self.tally.skip(&file.name, &self.path, &error);
+            Ok(()) => Err(forge_client::Error::InvalidResponse(format!("{url} ended early")).into()),
+            Err(error) => {
+                self.skip_if_lost(error, unpacker.rest().iter().map(|file| file.saved_path.as_str())).map(|()| &[][..])
             }
+        }
+    }
+
+    /// A file that the cluster has lost does not keep the other tasks' files from being saved.
+    fn skip_if_lost<'n>(
+        &self,
+        error: forge_client::Error,
+        names: impl Iterator<Item = &'n str>,
+    ) -> Result<(), Failure> {
+        match error {
+            forge_client::Error::Problem(problem) if problem.code == Code::BlobLost => {
+                names.for_each(|name| self.note(name, Err(io::Error::other(problem.detail.clone()))));
+                self.tally().has_lost_files = true;
+            }
+            error => return Err(error.into()),
         }
         Ok(())
     }
 
+    /// Counts a file as saved if it is there already.
+    fn keep_existing(&self, file: &TaskOutput) -> Option<()> {
+        self.folder.has(&file.saved_path).then_some(())?;
+        let existing = self.folder.stage(&file.saved_path, false).ok()?.existing().ok()??;
+        let found =
+            existing.metadata().ok().filter(|_| hash(&existing).is_ok_and(|hash| has_digest(&file.entry, hash)))?;
+        self.tally().count((found.dev(), found.ino()), found.len());
+        Some(())
+    }
+
     /// Writes a table or a result document, replacing an earlier version of it.
-    fn write(&mut self, name: &str, contents: &[u8]) {
+    fn write(&self, name: &str, contents: &[u8]) {
         let written = self.folder.stage(name, false).and_then(|mut staged| {
             staged.file.write_all(contents)?;
-            self.tally.commit(staged, true)
+            self.tally().commit(staged, true)
         });
-        written.unwrap_or_else(|error| self.tally.skip(name, &self.path, &error));
+        self.note(name, written);
     }
 
     /// Fails if any file was not saved.
     pub fn finish(self, job: &str) -> Result<(), Failure> {
-        if self.tally.skipped == 0 {
+        if self.tally().saved.len() >= SYNCED_MAX {
+            self.note(".", self.folder.sync());
+        }
+        if self.tally().skipped == 0 {
             return Ok(());
         }
-        let detail = format!("{} could not be saved", counted(self.tally.skipped, "file"));
-        let fix = format!("save to an empty folder with `forge job result {job} --save DIR`");
+        let detail = format!("{} could not be saved", counted(self.tally().skipped, "file"));
+        let fix = match self.tally().has_lost_files {
+            true => "submit the job again to recreate its lost files".into(),
+            false => format!("save to an empty folder with `forge job result {job} --save DIR`"),
+        };
         Err(Failure::new(OTHER, "not-saved", detail).with_fix(fix))
     }
 }
@@ -155,6 +216,10 @@ impl Tally {
     fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let (mut saved, bytes) = (identity(&staged.file)?, staged.file.metadata()?.len());
+        // The user may delete the job next, which makes this the only copy.
+        if self.saved.len() < SYNCED_MAX {
+            staged.file.sync_all()?;
+        }
         match staged.existing()? {
             None => staged.commit()?,
             Some(existing) if self.saved.contains(&identity(&existing)?) && hash(&existing)? != hash(&staged.file)? => {
@@ -162,15 +227,26 @@ impl Tally {
             }
             // Even an identical file is replaced, because `make` looks at its modification time.
             Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
+                // A private file stays private.
+                let (old, new) = (existing.metadata()?.mode(), staged.file.metadata()?.mode());
+                staged.file.set_permissions(Permissions::from_mode(old & 0o666 | new & (old >> 2) & 0o111))?;
                 staged.commit()?;
                 self.replaced += 1;
             }
             Some(existing) if hash(&existing)? == hash(&staged.file)? => saved = identity(&existing)?,
             Some(_) => return Err(io::Error::other("it already exists with different contents")),
         }
-        self.bytes += if self.saved.insert(saved) { bytes } else { 0 };
+        self.count(saved, bytes);
         Ok(())
     }
+
+    fn count(&mut self, identity: (u64, u64), bytes: u64) {
+        self.bytes += if self.saved.insert(identity) { bytes } else { 0 };
+    }
+}
+
+fn has_digest(entry: &FileEntry, hash: blake3::Hash) -> bool {
+    entry.digest == Some(Digest(hash.into()).to_string())
 }
 
 fn hash(mut file: &File) -> io::Result<blake3::Hash> {
@@ -180,13 +256,15 @@ fn hash(mut file: &File) -> io::Result<blake3::Hash> {
 
 /// Checks that the hub's name for an output is one that the user can expect.
 fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
-    let is_own_name = output.saved_path == output.path || output.saved_path == format!("{task}/{}", output.path);
-    let is_declared = declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.path)));
+    let is_own_name =
+        output.saved_path == output.entry.path || output.saved_path == format!("{task}/{}", output.entry.path);
+    let is_declared =
+        declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.entry.path)));
     if !(is_own_name && is_declared) {
         return Err(io::Error::other("it is not a declared output"));
     }
     // Otherwise `--output '*'` would let a task replace `.bashrc` or add a Git hook.
-    let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.path);
+    let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.entry.path);
     if output.saved_path.starts_with('.') && declared.is_some_and(|patterns| !patterns.iter().any(names_it)) {
         return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
     }
@@ -210,7 +288,10 @@ mod tests {
     fn only_declared_names_are_accepted() {
         let declared = ["./plots/", "{f.dir}/{f.stem}.json"].map(pattern_for_any_task);
         let accepts = |path: &str, saved_path: &str| {
-            let output = TaskOutput { path: path.into(), saved_path: saved_path.into(), ..TaskOutput::default() };
+            let output = TaskOutput {
+                entry: FileEntry { path: path.into(), ..FileEntry::default() },
+                saved_path: saved_path.into(),
+            };
             check(Some(&declared), 7, &output).is_ok()
         };
         assert!(

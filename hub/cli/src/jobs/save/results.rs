@@ -1,14 +1,16 @@
 //! Saves the result documents and output files of built-in kinds, for one job or for a sweep.
 
-use super::{DOWNLOADS_MAX, Download, Existing, Save};
+use super::{DOWNLOADS_MAX, Existing, Save};
 use crate::jobs::results;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
+use forge_adapters::command::TreeEntry;
 use forge_api::file::{output_name, sanitize};
 use forge_api::job::JobState;
 use forge_api::readable::counted;
 use forge_api::sweep::Sweep;
+use forge_api::task::TaskOutput;
 use forge_client::Request;
 use forge_event::JobId;
 use futures::{StreamExt, TryStreamExt};
@@ -19,7 +21,7 @@ use std::path::{Path, PathBuf};
 struct Outputs {
     job: JobId,
     document: Vec<u8>,
-    files: Vec<Download>,
+    files: Vec<TaskOutput>,
     /// Whether its files are named after its input, so that other jobs' files are likely to have other names.
     is_named_after_input: bool,
 }
@@ -48,14 +50,18 @@ async fn save(
     table: Option<(String, Vec<u8>)>,
     jobs: Vec<Outputs>,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let (mut save, mut documents, mut files) = (Save::new(folder, Existing::Keep)?, Vec::from_iter(table), Vec::new());
+    let (save, mut documents, mut files) = (Save::new(folder, Existing::Keep)?, Vec::from_iter(table), Vec::new());
     for outputs in jobs {
         documents.push((format!("{}.json", outputs.job), outputs.document));
         files.extend(outputs.files);
     }
     documents.iter().for_each(|(name, contents)| save.write(name, contents));
-    save.download(session, &files).await?;
-    let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.name));
+    let download = async |file: &TaskOutput| {
+        let url = format!("/v1/blobs/{}", file.entry.digest.as_deref().unwrap_or_default());
+        save.download(session, &url, &[file], &|_| Ok(())).await.map(drop)
+    };
+    futures::stream::iter(&files).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
+    let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.saved_path));
     save.finish(id).map(|()| names.map(|name| folder.join(name)).collect())
 }
 
@@ -66,7 +72,7 @@ async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
     let (report, inputs) = results::report(&session.client, id, &document).await?;
     let files = report.files.iter().map(|output| {
         let (name, digest, bytes) = (output_name(&report, output, &inputs), output.file.digest, output.file.bytes);
-        Download { name, url: format!("/v1/blobs/{digest}"), bytes, is_executable: false, digest: Some(digest) }
+        TaskOutput { entry: TreeEntry::of_blob(name.clone(), digest, bytes).into(), saved_path: name }
     });
     Ok(Outputs { job, document, files: files.collect(), is_named_after_input: report.named_after.is_some() })
 }
@@ -75,10 +81,10 @@ async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
 fn separate(jobs: &mut [Outputs]) {
     // Some file systems ignore case.
     let mut names = BTreeSet::new();
-    let mut is_new = |file: &Download| names.insert(file.name.to_lowercase());
+    let mut is_new = |file: &TaskOutput| names.insert(file.saved_path.to_lowercase());
     if !jobs.iter().all(|outputs| outputs.is_named_after_input && outputs.files.iter().all(&mut is_new)) {
         for Outputs { job, files, .. } in jobs {
-            files.iter_mut().for_each(|file| file.name = format!("{job}/{}", file.name));
+            files.iter_mut().for_each(|file| file.saved_path = format!("{job}/{}", file.saved_path));
         }
     }
 }
@@ -91,13 +97,12 @@ mod tests {
     fn files_share_the_directory_only_if_their_inputs_give_them_distinct_names() {
         let saved = |names: [&str; 2], is_named_after_input| {
             let job = |(job, name): (u64, &str)| {
-                let file =
-                    Download { name: name.into(), url: String::new(), bytes: 0, is_executable: false, digest: None };
+                let file = TaskOutput { saved_path: name.into(), ..TaskOutput::default() };
                 Outputs { job: JobId(job), document: Vec::new(), files: vec![file], is_named_after_input }
             };
             let mut jobs: Vec<Outputs> = (1..).zip(names).map(job).collect();
             separate(&mut jobs);
-            output::join(jobs, " ", |outputs| outputs.files[0].name.clone())
+            output::join(jobs, " ", |outputs| outputs.files[0].saved_path.clone())
         };
         assert_eq!(saved(["a.mp4", "b.mp4"], true), "a.mp4 b.mp4");
         assert_eq!(saved(["a.mp4", "A.mp4"], true), "j1/a.mp4 j2/A.mp4");

@@ -3,6 +3,7 @@
 use super::log_reader::{LogReader, Part, text};
 use super::rows::{JsonList, Pages};
 use crate::session::Session;
+use crate::terminal::fail::OTHER;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, escaped_line, join};
 use forge_api::job::Job;
@@ -45,7 +46,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         (false, true) => Style::Plain,
         (false, false) => Style::Prefixed,
     };
-    let mut printer = Printer { session, job: &job.id, style, is_empty: true };
+    let mut printer = Printer { session, job: &job.id, style, is_empty: true, is_truncated: false };
     let state = selection.failed_only.then_some(TaskState::Failed);
     match selection.task {
         Some(task) => printer.one(task, selection.follow).await?,
@@ -66,6 +67,16 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         Style::Json(list) => list.finish(""),
         _ if printer.is_empty => output::err(&format!("no logs: nothing has been printed in {}", job.id)),
         _ => {}
+    }
+    if selection.raw && printer.is_truncated {
+        let failure = Failure::new(
+            OTHER,
+            "log-truncated",
+            format!("the logs of {} are incomplete, because they exceeded their limit", job.id),
+        );
+        return Err(
+            failure.with_fix("run it with `--stdout FILE`, which keeps everything, or with a higher `--log-limit`")
+        );
     }
     Ok(0)
 }
@@ -136,6 +147,7 @@ struct Printer<'a> {
     job: &'a str,
     style: Style,
     is_empty: bool,
+    is_truncated: bool,
 }
 
 impl Printer<'_> {
@@ -232,6 +244,7 @@ impl Printer<'_> {
                 self.notice(log, &format!("the task was run again, and its {name} starts over"));
             }
             if part.omitted_bytes > 0 {
+                self.is_truncated = true;
                 self.write(log, at, &[], true);
                 self.notice(log, &format!("log truncated: {} of {name} omitted", bytes(part.omitted_bytes)));
             }

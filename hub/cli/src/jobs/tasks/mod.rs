@@ -52,7 +52,7 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
 }
 
 /// Saves the outputs of all tasks in a state, and says so.
-async fn save_all(session: &Session, job: &Job, mut save: Save, state: TaskState) -> Result<(), Failure> {
+async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState) -> Result<(), Failure> {
     let mut pages = rows::Pages::new(&job.id, Some(state));
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;
@@ -74,5 +74,5 @@ fn hint_at_outputs(format: Format, job: &Job) {
 }
 
 fn has_outputs(job: &Job) -> bool {
-    command_output::spec(job).is_some_and(|spec| !spec.outputs.is_empty())
+    command_output::spec(job).is_some_and(|spec| spec.all_outputs().next().is_some())
 }

@@ -163,6 +163,8 @@ impl<'j> Command<'j> {
             .iter()
             .fold(rows.add_if_some("packages", packages), add_option)
             .add_if_some("outputs", lines(spec.outputs.clone()))
+            .add_if_some("optional_outputs", lines(spec.optional_outputs.clone()))
+            .add_if_some("stdout", spec.stdout.as_deref())
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
             .add_if_some("deterministic", self.python.is_none().then(|| readable::value(&spec.deterministic.into())))
             .add("seed", spec.seed)

@@ -14,8 +14,9 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::explain::Explanation;
 use forge_api::job::Job;
 use forge_api::readable::{binary_bytes, span};
-use forge_api::task::{Cause, Task, TaskOutput, TaskState};
+use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
+use forge_api::tree::FileEntry;
 use forge_api::{Problem, text};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -87,12 +88,11 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             "Attempt",
             task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),
         );
-    let url = |output: &TaskOutput| {
-        with_query(&format!("/jobs/{}/tasks/{}/file", job.id, task.task), [("path", &*output.path)])
-    };
+    let url = |path: &str| with_query(&format!("/jobs/{}/tasks/{}/file", job.id, task.task), [("path", path)]);
+    let outputs = || task.outputs.iter().map(|output| &output.entry);
     let is_image =
-        |output: &&TaskOutput| image_type(&output.path).is_some() && (1..=IMAGE_BYTES_MAX).contains(&output.bytes);
-    let images: Vec<&TaskOutput> = task.outputs.iter().filter(is_image).take(IMAGES_MAX).collect();
+        |output: &&FileEntry| image_type(&output.path).is_some() && (1..=IMAGE_BYTES_MAX).contains(&output.bytes);
+    let images: Vec<&FileEntry> = outputs().filter(is_image).take(IMAGES_MAX).collect();
     let has_sidebar = !(task.params.is_empty() && task.fields.is_empty() && task.outputs.is_empty());
     html! {
         @if !stats.is_empty() { div #measurements { (stats.stats()) } }
@@ -111,7 +111,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
                     section #images {
                         h2 { "Images" }
                         @for image in images {
-                            figure { img src=(url(image)) alt={ "Output file " (clean(&image.path)) }; figcaption { (clean(&image.path)) } }
+                            figure { img src=(url(&image.path)) alt={ "Output file " (clean(&image.path)) }; figcaption { (clean(&image.path)) } }
                         }
                     }
                 }
@@ -122,11 +122,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
                 @if !task.outputs.is_empty() {
                     section #outputs {
                         h2 { "Output files" }
-                        ul class="files" {
-                            @for output in &task.outputs {
-                                li { (files::download_link(&url(output), &clean(&output.path), output.bytes)) }
-                            }
-                        }
+                        (files::tree(outputs(), task.output_count.into(), url))
                     }
                 }
             }

@@ -1,27 +1,26 @@
 //! The tasks of a `command` or `python` job, their output files and their values.
 
+pub mod files;
 mod order;
 mod overview;
 mod table;
 mod value_page;
 
-use super::blob_request::blob_error;
+use super::blob_request::read_slice;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult};
-use crate::ingress::view::View;
-use crate::storage::blobs::Parts;
+use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;
-use forge_adapters::command::{Output, Slice};
+
 use forge_adapters::python;
 use forge_api::page::{Page, PageParams};
 use forge_api::task::{Cause, Task, TaskState, TaskSummary};
 use forge_api::{Code, Problem, file};
-use forge_event::{JobId, ProjectId, ShardIndex};
+use forge_event::ShardIndex;
 use futures::{StreamExt, stream};
 use order::{Filter, Listing, Order};
 use table::TaskTable;
@@ -61,69 +60,20 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &summary), view.index())))
 }
 
-/// Returns one task of a job.
+/// Returns one task of a job, with all its outputs.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
     responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
-    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?)).await?;
+    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
 }
 
 fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
     let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < table.count());
     number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", table.id)))
-}
-
-/// Downloads an output file of a task, or a byte range of it.
-///
-/// Whatever the program wrote, it is sent as an attachment of type `application/octet-stream`, so that a browser never
-/// runs it.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
-    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
-        ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
-        ("Range" = Option<String>, Header)),
-    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
-        (status = 304, description = "Not modified"),
-        (status = 416, description = "The range is outside the file")),
-    security(("key" = ["jobs:read"])))]
-pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
-    let (view, table) = TaskTable::open(&request, &id).await?;
-    let (number, job) = (task_number(&table, &n)?, (table.id, table.job.project()));
-    let result = table.query(&request, move |rows| Ok(rows.entry(number)?.result())).await?;
-    let output = result.into_iter().flat_map(|result| result.outputs).find(|output| output.path == path);
-    let missing = || Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}"));
-    let Output { contents: Slice { digest, offset, bytes }, .. } = output.ok_or_else(missing)?;
-    let etag = format!("\"{digest}-{offset}-{bytes}\"");
-    if response::etag_matches(&request.headers, &etag) {
-        return Ok(response::conditional(&request.headers, &etag, response::not_modified));
-    }
-    let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
-        Some(None) => return Ok(response::range_not_satisfiable(bytes)),
-        range => range.flatten(),
-    };
-    let (first, length) = range.map_or((0, bytes), |(first, last)| (first, last - first + 1));
-    let body = if length == 0 || request.method == Method::HEAD {
-        Body::empty()
-    } else {
-        Body::from_stream(read(&request, &view, job, Slice { digest, offset: offset + first, bytes: length }).await?)
-    };
-    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let mut response = response::with_type(status, file::OCTET_STREAM, body);
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_LENGTH, length.into());
-    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
-    response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(Some(&path)));
-    response::set_header(headers, header::ETAG, &etag);
-    if let Some((first, last)) = range {
-        response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
-    }
-    Ok(view.mark(response::with_log_index(response, view.index())))
 }
 
 /// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
@@ -163,7 +113,7 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let body = match streamed {
         None => Body::from(frames),
         Some(value) => {
-            let value = read(&request, &view, (job, project), value).await?;
+            let value = read_slice(&request.rest, project, value).await?;
             Body::from_stream(stream::iter([Ok(Bytes::from(frames))]).chain(value))
         }
     };
@@ -179,15 +129,4 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         response::set_header(headers, response::PREFERENCE_APPLIED, &wait.applied());
     }
     Ok(view.mark(response::with_log_index(response, view.index())))
-}
-
-/// Opens a slice, which must not be empty, of one of a job's blobs.
-async fn read(request: &ApiRequest, view: &View, job: (JobId, ProjectId), slice: Slice) -> Result<Parts, ApiError> {
-    let ((job, project), Slice { digest, offset, bytes }) = (job, slice);
-    let size = view.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes));
-    let size = size.filter(|size| offset + bytes <= *size);
-    let size = size.ok_or_else(|| Problem::new(Code::NotFound, format!("the files of job {job} have been deleted")))?;
-    // Only a whole blob is verified as it is sent.
-    let part = (bytes < size).then_some((offset, offset + bytes - 1));
-    request.rest.blobs.read(digest, part, size).await.map_err(blob_error)
 }

@@ -211,9 +211,10 @@ impl Listing {
                 return Ok(Filled { has_more: true, ..filled });
             }
             if is_admitted {
-                let task = rows.task(&entry)?;
+                let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX)?;
                 let parameters =
                     task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
+                bytes += task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();
                 bytes += entry.result_bytes().len() + parameters.sum::<usize>();
                 filled.tasks.push(task);
             }

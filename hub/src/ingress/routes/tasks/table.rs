@@ -1,5 +1,6 @@
 //! A job's tasks as of one state: the finished ones from their rows on disk, and the others from the scheduler.
 
+use super::super::blob_request::lost;
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
 use crate::ingress::request::ApiRequest;
@@ -7,10 +8,13 @@ use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use crate::storage::blobs::View as BlobView;
+use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskResult, Tasks};
+use forge_adapters::command::{TreeEntry, manifest};
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, ShardIndex};
+use forge_projections::Adapters;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::Job;
 use forge_projections::scheduler::JobWork;
@@ -139,8 +143,13 @@ pub struct Rows<'a> {
     blobs: &'a dyn Blobs,
 }
 
-fn blob_problem(fault: Fault) -> Problem {
-    Problem::new(Code::BlobStoreUnavailable, format!("failed to read the job's parameters: {}", fault.detail))
+fn blob_problem(Fault { code, detail }: Fault) -> Problem {
+    let detail = format!("failed to read the job's files: {detail}");
+    match code {
+        "blob-lost" => lost(detail),
+        "blob-missing" => Problem::new(Code::NotFound, detail),
+        _ => Problem::new(Code::BlobStoreUnavailable, detail),
+    }
 }
 
 impl<'a> Rows<'a> {
@@ -220,14 +229,31 @@ impl<'a> Rows<'a> {
     pub fn append_value(self, Slice { digest, offset, bytes }: Slice, buffer: &mut Vec<u8>) -> Result<(), Problem> {
         let start = buffer.len();
         buffer.resize(start + bytes as usize, 0);
-        self.blobs.read(&digest, offset, &mut buffer[start..]).map_err(|fault| {
-            Problem::new(Code::BlobStoreUnavailable, format!("failed to read the job's values: {}", fault.detail))
-        })
+        self.blobs.read(&digest, offset, &mut buffer[start..]).map_err(blob_problem)
     }
 
-    pub fn task(self, entry: &Entry) -> Result<Task, Problem> {
+    /// Returns the files in the job's manifest.
+    pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
+        let submitted = &self.table.job.submitted;
+        let digest = Registry
+            .adapter(&submitted.kind, submitted.adapter_version)
+            .and_then(|adapter| adapter.manifest(&submitted.spec));
+        let files = digest.map(|digest| manifest::load(&digest, self.blobs)).transpose().map_err(blob_problem)?;
+        Ok(files.into_iter().flatten().map(|file| file.entry).collect())
+    }
+
+    pub fn outputs(self, entry: &Entry) -> Result<Vec<TreeEntry>, Problem> {
+        entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
+    }
+
+    /// Returns a task, with its outputs unless it has more than `outputs_max`.
+    pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
         let tasks = self.table.tasks.as_ref().ok_or_else(|| Problem::not_found(format!("task {}", entry.task)))?;
-        let task = Task::of(tasks, entry.task, self.values(entry.task)?, entry.row.as_ref());
+        let values = self.values(entry.task)?;
+        let mut task = Task::of(tasks, entry.task, values.clone(), entry.row.as_ref());
+        if (1..=outputs_max).contains(&(task.output_count as usize)) {
+            task.set_outputs(tasks, &values, self.outputs(entry)?);
+        }
         let (agent, attempt) = self.attempt(entry).map(|(agent, attempt)| (agent.to_string(), attempt)).unzip();
         Ok(Task { state: self.state(entry), agent, attempt, ..task })
     }

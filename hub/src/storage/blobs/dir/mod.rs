@@ -3,9 +3,12 @@
 //!
 //! All methods block.
 
+mod damage;
 mod pins;
+mod reader;
 
 pub use pins::SWEEP_GRACE;
+pub use reader::BlobFile;
 
 use crate::clock::changed_at;
 use forge_event::{Digest, Timestamp};
@@ -13,17 +16,15 @@ use forge_log::files::{GrowingFile, private_folder, sync_folder};
 use forge_protocol::blocks::{BlockHash, BlockHasher};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Abandoned uploads are deleted after this long.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Disk space kept free for the log, which rejects writes below 64 MiB.
 const DISK_FREE_BYTES_MIN: u64 = 80 << 20;
-/// Subdirectory for corrupt files, each named after its expected digest.
-const QUARANTINE: &str = "quarantine";
 /// Size of the reads with which a file is hashed.
 const READ_BYTES: usize = 1 << 20;
 
@@ -33,9 +34,10 @@ pub struct BlobDir {
     root: PathBuf,
     /// Uploads in progress. Each has a single writer.
     open: Mutex<BTreeSet<String>>,
-    /// Recorded blobs with no intact copy on any reachable node.
+    /// Recorded blobs with no intact copy on any node.
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
+    incidents: Mutex<damage::Incidents>,
     is_synced: bool,
 }
 
@@ -60,8 +62,14 @@ impl BlobDir {
     /// Fails if the directory cannot be created.
     pub fn open(root: PathBuf) -> io::Result<BlobDir> {
         private_folder(&root)?;
-        let dir =
-            BlobDir { root, open: Mutex::default(), lost: Mutex::default(), pins: Mutex::default(), is_synced: true };
+        let dir = BlobDir {
+            root,
+            open: Mutex::default(),
+            lost: Mutex::default(),
+            pins: Mutex::default(),
+            incidents: Mutex::default(),
+            is_synced: true,
+        };
         dir.upload_dir()?;
         Ok(dir)
     }
@@ -108,19 +116,6 @@ impl BlobDir {
     /// Fails on I/O errors.
     pub fn bytes(&self, digest: &Digest) -> io::Result<Option<u64>> {
         Ok(if_exists(fs::metadata(self.path(digest)))?.map(|meta| meta.len()))
-    }
-
-    /// Reads `count` bytes, starting at offset `first`.
-    ///
-    /// # Errors
-    /// `NotFound` if the blob is not stored locally, or `UnexpectedEof` if it is too short.
-    pub fn read(&self, digest: &Digest, first: u64, count: usize) -> io::Result<Vec<u8>> {
-        let mut file = File::open(self.path(digest))?;
-        file.seek(SeekFrom::Start(first))?;
-        // Unlike `read_exact`, this does not zero the buffer first.
-        let mut buffer = Vec::with_capacity(count);
-        file.take(count as u64).read_to_end(&mut buffer)?;
-        if buffer.len() == count { Ok(buffer) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
     /// Returns how many uploads `owner` has in progress.
@@ -234,49 +229,6 @@ impl BlobDir {
         self.lost().remove(digest);
         // The intact copy supersedes any quarantined one.
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
-    }
-
-    fn quarantine_path(&self, digest: &Digest) -> PathBuf {
-        self.root.join(QUARANTINE).join(digest.hex())
-    }
-
-    /// Moves a corrupt blob to quarantine, where it stays until an intact copy arrives or the log no longer references
-    /// it.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn quarantine(&self, digest: &Digest) -> io::Result<()> {
-        fs::create_dir_all(self.root.join(QUARANTINE))?;
-        if_exists(fs::rename(self.path(digest), self.quarantine_path(digest))).map(drop)
-    }
-
-    /// Returns the quarantined blobs.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn damaged(&self) -> io::Result<Vec<Digest>> {
-        let files = if_exists(fs::read_dir(self.root.join(QUARANTINE)))?;
-        let names = files.into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
-        Ok(names.filter_map(|name| forge_event::digest::unhex::<32>(&name).map(Digest)).collect())
-    }
-
-    fn lost(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Marks a blob as unavailable on every reachable node. Returns `false` if it was already marked.
-    pub fn mark_lost(&self, digest: Digest) -> bool {
-        self.lost().insert(digest)
-    }
-
-    /// Returns whether a recorded blob is lost and must be uploaded again.
-    pub fn is_lost(&self, digest: &Digest) -> bool {
-        self.lost().contains(digest)
-    }
-
-    /// Returns the number of lost blobs.
-    pub fn lost_count(&self) -> usize {
-        self.lost().len()
     }
 
     /// Verifies a blob against its digest. Returns `None` if it is not stored locally.

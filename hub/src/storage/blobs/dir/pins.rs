@@ -76,13 +76,12 @@ impl BlobDir {
         Pin { dir: self, digest }
     }
 
-    /// Returns every blob that has left a trace: a file, block hashes, a quarantined copy, or the mark that it is lost.
+    /// Returns the blobs that are not `is_known`, but have left a file, block hashes or a quarantined copy.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn traces(&self) -> io::Result<BTreeSet<Digest>> {
-        let mut found = self.lost().clone();
-        found.extend(self.damaged()?);
+    pub fn strays(&self, is_known: impl Fn(&Digest) -> bool) -> io::Result<BTreeSet<Digest>> {
+        let mut found = BTreeSet::from_iter(self.damaged()?.into_iter().filter(|digest| !is_known(digest)));
         for subdir in if_exists(fs::read_dir(&self.root))?.into_iter().flatten() {
             let subdir = subdir?;
             if subdir.file_name().len() != 2 {
@@ -90,7 +89,8 @@ impl BlobDir {
             }
             for file in fs::read_dir(subdir.path())? {
                 let path = file?.path();
-                found.extend(path.file_stem().and_then(|stem| forge_event::digest::unhex(stem.to_str()?)).map(Digest));
+                let digest = path.file_stem().and_then(|stem| forge_event::digest::unhex(stem.to_str()?)).map(Digest);
+                found.extend(digest.filter(|digest| !is_known(digest)));
             }
         }
         Ok(found)

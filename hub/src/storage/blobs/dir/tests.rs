@@ -27,7 +27,7 @@ fn interrupted_upload_can_be_resumed() {
     let mut rest = dir.upload("p3", digest, 1_000_001).expect("resume upload");
     rest.append(&bytes[1_000_001..]).expect("append");
     assert_eq!(rest.finish().expect("blob is intact"), 3_000_000);
-    let read = dir.read(&digest, 2_999_990, 10).expect("read blob");
+    let read = fs::read(dir.path(&digest)).expect("read blob").split_off(2_999_990);
     assert_eq!((read.as_slice(), dir.is_intact(&digest).expect("disk I/O")), (&bytes[2_999_990..], Some(true)));
     let _ = fs::remove_dir_all(&dir.root);
 }
@@ -91,7 +91,7 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     let dir = dir("sweep");
     let store = |byte: u8| dir.store(&mut [Ok(vec![byte])].into_iter()).expect("store blob").0;
     let sweep = |as_of| {
-        let all: Vec<Digest> = dir.traces().expect("disk I/O").into_iter().collect();
+        let all: Vec<Digest> = dir.strays(|_| false).expect("disk I/O").into_iter().collect();
         dir.remove_unpinned(&all, as_of).expect("disk I/O")
     };
     let (idle, pinned) = (store(1), store(2));
@@ -100,7 +100,7 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     let stored = tokio::time::Instant::now();
     assert_eq!(sweep(stored), 0, "both were just stored");
     assert_eq!(sweep(stored + SWEEP_GRACE), 1);
-    assert_eq!(dir.traces().expect("disk I/O"), BTreeSet::from([pinned]), "block hashes go with their blob");
+    assert_eq!(dir.strays(|_| false).expect("disk I/O"), BTreeSet::from([pinned]), "block hashes go with their blob");
     drop(pin);
     assert_eq!(sweep(stored + SWEEP_GRACE), 0, "the grace period starts when the pin is released");
     assert_eq!(sweep(tokio::time::Instant::now() + SWEEP_GRACE), 1);

@@ -1,13 +1,15 @@
-//! The tables of the projection, the transactions that change them, and its dump.
+//! The tables of the projection, and the transactions that change them.
 //!
-//! Only [`JOBS`], [`SOURCES`], [`ROWS`] and the position are primary. A dump is a sequence of frames: the position, and
-//! then the entries of each of those tables followed by an empty frame. Importing it rebuilds the other tables.
+//! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`BLOBS`] and the position are primary. The other tables are indexes.
 //!
 //! A job can have millions of rows, so they are never copied or deleted in one step. A retry refers to the rows of the
 //! jobs that it reuses, and rows that no job refers to any more are purged a few at a time.
 
+pub mod dump;
+
 use super::{FILE, Position};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
+use forge_projections::TaskBlob;
 use forge_projections::{RetiredChange, RetiredJob, TaskRow};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
@@ -19,7 +21,7 @@ use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
 /// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
@@ -45,7 +47,10 @@ pub const BY_SWEEP: TableDefinition<(u64, &str, u64), ()> = TableDefinition::new
 pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
 /// Each row's task by its job and [`TaskRow::sequence`].
 pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("by_sequence");
-/// Each job with a *source*, which is a job whose rows it has: the job itself, or one that it reuses.
+/// Each blob of a task by its digest and job, in a frame.
+pub const BLOBS: TableDefinition<([u8; 32], u64), &[u8]> = TableDefinition::new("blobs");
+const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32]), ()> = TableDefinition::new("blobs_by_job");
+/// Each job with a *source*, which is a job whose rows and blobs it has: the job itself, or one that it reuses.
 pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
 /// The same pairs with the source first.
 const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
@@ -70,8 +75,7 @@ pub fn listed_row(rows: &impl ReadableTable<(u64, u64), &'static [u8]>, key: (u6
 }
 
 pub fn corrupt(reason: impl std::fmt::Display) -> io::Error {
-    let fix = "stop the node and delete the file to have it rebuilt from the log";
-    io::Error::new(io::ErrorKind::InvalidData, format!("{FILE} is corrupt ({reason}); {fix}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("{FILE} is corrupt ({reason})"))
 }
 
 /// Converts any of redb's errors.
@@ -155,6 +159,10 @@ pub fn write(
                 }
                 rows.iter().try_for_each(|row| tables.add_row(row, &encode(row)))?;
             }
+            RetiredChange::AddBlob(blob) => {
+                tables.add_source(blob.job.0, blob.job.0)?;
+                tables.add_blob(blob, &encode(blob))?;
+            }
             RetiredChange::ReuseRows { job, from } => {
                 for source in sources_of(&tables.sources, from.0)? {
                     tables.add_source(job.0, source)?;
@@ -170,7 +178,7 @@ pub fn write(
     commit(transaction, position)
 }
 
-/// Removes up to `count_max` rows that no job has any more, and returns whether there were any.
+/// Removes up to `count_max` rows and blobs that no job has any more, and returns whether there were any.
 pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
     let garbage = database.begin_read().map_err(failure)?.open_table(GARBAGE).map_err(failure)?;
     if garbage.first().map_err(failure)?.is_none() {
@@ -183,6 +191,7 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
         match tables.last_row(job)? {
             Some((sequence, task)) => tables.remove_row(job, sequence, task)?,
+            None if tables.remove_one_blob(job)? => {}
             None => drop(tables.garbage.remove(job).map_err(failure)?),
         }
     }
@@ -202,6 +211,8 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
         }
     }
     later.into_iter().try_for_each(|id| tables.remove(id))?;
+    let is_later = |bytes: &[u8]| decode::<TaskBlob>(bytes).is_ok_and(|blob| blob.recorded.0 > position.head.events);
+    tables.blobs.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
     let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
     let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
     for (job, source) in pairs {
@@ -219,92 +230,6 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     commit(transaction, position)
 }
 
-pub fn export(database: &Database, out: &mut dyn Write) -> io::Result<()> {
-    let transaction = database.begin_read().map_err(failure)?;
-    out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
-    let jobs = transaction.open_table(JOBS).map_err(failure)?;
-    for entry in jobs.iter().map_err(failure)? {
-        let (_, bytes) = entry.map_err(failure)?;
-        payload(bytes.value()).map_err(corrupt)?;
-        out.write_all(bytes.value())?;
-    }
-    let end = frame(VERSION, &[]);
-    out.write_all(&end)?;
-    let users = transaction.open_table(USERS).map_err(failure)?;
-    for entry in users.iter().map_err(failure)? {
-        out.write_all(&encode(&entry.map_err(failure)?.0.value()))?;
-    }
-    out.write_all(&end)?;
-    let (rows, mut previous) = (transaction.open_table(ROWS).map_err(failure)?, None);
-    for entry in users.iter().map_err(failure)? {
-        let (source, _) = entry.map_err(failure)?.0.value();
-        if previous.replace(source) == Some(source) {
-            continue;
-        }
-        for entry in rows.range(keys_of(source)).map_err(failure)? {
-            let (_, bytes) = entry.map_err(failure)?;
-            payload(bytes.value()).map_err(corrupt)?;
-            out.write_all(bytes.value())?;
-        }
-    }
-    out.write_all(&end)
-}
-
-/// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
-pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
-    let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
-    let (transaction, stored) = begin(database, true)?;
-    if stored.cluster == position.cluster && stored.head.events >= position.head.events {
-        io::copy(dump, &mut io::sink())?;
-        return commit(transaction, stored).map(|()| stored);
-    }
-    transaction.delete_table(JOBS).map_err(failure)?;
-    transaction.delete_table(BY_END).map_err(failure)?;
-    transaction.delete_table(BY_SWEEP).map_err(failure)?;
-    for table in [BY_CLASS, BUCKETS, CLASSES] {
-        transaction.delete_table(table).map_err(failure)?;
-    }
-    transaction.delete_table(ROWS).map_err(failure)?;
-    transaction.delete_table(BY_SEQUENCE).map_err(failure)?;
-    transaction.delete_table(GARBAGE).map_err(failure)?;
-    for table in [SOURCES, USERS] {
-        transaction.delete_table(table).map_err(failure)?;
-    }
-    let mut tables = Tables::open(&transaction)?;
-    read_entries(dump, |record: RetiredJob, encoded| tables.add(&record, encoded))?;
-    read_entries(dump, |(source, job): (u64, u64), _| tables.add_source(job, source))?;
-    read_entries(dump, |row: TaskRow, encoded| tables.add_row(&row, encoded))?;
-    drop(tables);
-    commit(transaction, position).map(|()| position)
-}
-
-fn malformed(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"))
-}
-
-/// Calls `each` with the value and the bytes of every frame up to the next empty one.
-fn read_entries<T: DeserializeOwned>(
-    dump: &mut dyn Read,
-    mut each: impl FnMut(T, &[u8]) -> io::Result<()>,
-) -> io::Result<()> {
-    loop {
-        let bytes = read_frame(dump)?;
-        if payload(&bytes).map_err(malformed)?.is_empty() {
-            return Ok(());
-        }
-        each(parse(&bytes).map_err(malformed)?, &bytes)?;
-    }
-}
-
-/// Reads one frame without checking it.
-fn read_frame(dump: &mut dyn Read) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; FRAME_HEADER_BYTES];
-    dump.read_exact(&mut bytes)?;
-    let length = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
-    dump.take(length.into()).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
 /// The tables within a write transaction.
 struct Tables<'t> {
     jobs: Table<'t, u64, &'static [u8]>,
@@ -318,6 +243,8 @@ struct Tables<'t> {
     sources: Table<'t, (u64, u64), ()>,
     users: Table<'t, (u64, u64), ()>,
     garbage: Table<'t, u64, ()>,
+    blobs: Table<'t, ([u8; 32], u64), &'static [u8]>,
+    blobs_by_job: Table<'t, (u64, [u8; 32]), ()>,
 }
 
 impl<'t> Tables<'t> {
@@ -334,6 +261,8 @@ impl<'t> Tables<'t> {
             sources: transaction.open_table(SOURCES).map_err(failure)?,
             users: transaction.open_table(USERS).map_err(failure)?,
             garbage: transaction.open_table(GARBAGE).map_err(failure)?,
+            blobs: transaction.open_table(BLOBS).map_err(failure)?,
+            blobs_by_job: transaction.open_table(BLOBS_BY_JOB).map_err(failure)?,
         })
     }
 
@@ -343,23 +272,56 @@ impl<'t> Tables<'t> {
         if let Some(key) = sweep_key(record) {
             self.by_sweep.insert(key, ()).map_err(failure)?;
         }
-        self.adjust_sums(record, |(count, charged)| (count + 1, charged + record.job.charged))
+        self.adjust_sums(class_key(record), |(count, charged)| (count + 1, charged + record.job.charged))
     }
 
     fn remove(&mut self, id: u64) -> io::Result<()> {
         let removed = self.jobs.remove(id).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
-        let Some(record) = removed.transpose()? else { return Ok(()) };
+        let record = match removed {
+            None => return Ok(()),
+            Some(Ok(record)) => record,
+            Some(Err(_)) => return self.remove_from_indexes(id),
+        };
         self.by_end.remove(end_key(&record)).map_err(failure)?;
         if let Some(key) = sweep_key(&record) {
             self.by_sweep.remove(key).map_err(failure)?;
         }
-        self.adjust_sums(&record, |(count, charged)| (count - 1, charged - record.job.charged))
+        self.adjust_sums(class_key(&record), |(count, charged)| (count - 1, charged - record.job.charged))
+    }
+
+    /// Searches the indexes for a job whose record is corrupt.
+    fn remove_from_indexes(&mut self, id: u64) -> io::Result<()> {
+        self.by_end.retain(|key, ()| key.2 != id).map_err(failure)?;
+        self.by_sweep.retain(|key, ()| key.2 != id).map_err(failure)?;
+        let found = self.by_class.iter().map_err(failure)?.map_while(Result::ok).find_map(|(key, sums)| {
+            let (project, kind, state, job) = key.value();
+            (job == id).then(|| (project, kind.to_owned(), state, sums.value().1))
+        });
+        let Some((project, kind, state, own)) = found else { return Ok(()) };
+        self.adjust_sums((project, &kind, state, id), |(count, charged)| (count - 1, charged - own))
     }
 
     fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
         let task = u64::from(row.task);
         self.rows.insert((row.job.0, task), encoded).map_err(failure)?;
         self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
+    }
+
+    /// Several tasks of a job may upload the same blob, which then keeps its first record.
+    fn add_blob(&mut self, blob: &TaskBlob, encoded: &[u8]) -> io::Result<()> {
+        if self.blobs.get((blob.digest.0, blob.job.0)).map_err(failure)?.is_none() {
+            self.blobs.insert((blob.digest.0, blob.job.0), encoded).map_err(failure)?;
+            self.blobs_by_job.insert((blob.job.0, blob.digest.0), ()).map_err(failure)?;
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if the job has no blobs left.
+    fn remove_one_blob(&mut self, job: u64) -> io::Result<bool> {
+        let first = self.blobs_by_job.range((job, [0; 32])..=(job, [u8::MAX; 32])).map_err(failure)?.next();
+        let Some(digest) = first.transpose().map_err(failure)?.map(|(key, _)| key.value().1) else { return Ok(false) };
+        self.blobs_by_job.remove((job, digest)).map_err(failure)?;
+        self.blobs.remove((digest, job)).map(|_| true).map_err(failure)
     }
 
     /// Returns the sequence number and the task of the last row that a job added.
@@ -397,17 +359,21 @@ impl<'t> Tables<'t> {
     /// Changes the three sums that a job is part of. A sum of no jobs is not stored.
     fn adjust_sums(
         &mut self,
-        RetiredJob { id, job, .. }: &RetiredJob,
+        (project, kind, state, id): (u64, &str, u8, u64),
         change: impl Fn(Sums) -> Sums,
     ) -> io::Result<()> {
-        let tables = [(&mut self.by_class, id.0), (&mut self.buckets, id.0 / BUCKET_IDS), (&mut self.classes, 0)];
+        let tables = [(&mut self.by_class, id), (&mut self.buckets, id / BUCKET_IDS), (&mut self.classes, 0)];
         for (table, number) in tables {
-            let key = (job.project().0, job.submitted.kind.as_str(), job.state as u8, number);
+            let key = (project, kind, state, number);
             let sums = change(table.get(key).map_err(failure)?.map_or((0, 0), |sums| sums.value()));
             if sums.0 == 0 { table.remove(key) } else { table.insert(key, sums) }.map_err(failure)?;
         }
         Ok(())
     }
+}
+
+fn class_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, &str, u8, u64) {
+    (job.project().0, job.submitted.kind.as_str(), job.state as u8, id.0)
 }
 
 fn sweep_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<(u64, &str, u64)> {

@@ -1,7 +1,11 @@
-//! The files of downloaded blobs, and which of their blocks are present.
+//! The files of downloaded blobs, and which of their chunks are present.
 //!
 //! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
+
+mod users;
+
+pub use users::{Cursor, User};
 
 use crate::machine::disk;
 use forge_event::Digest;
@@ -13,6 +17,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -21,6 +26,8 @@ use std::time::SystemTime;
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
+/// Of a larger blob, only the chunks of this size that are read are downloaded.
+pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
 const PARTIAL: &str = "part";
 
 #[derive(Debug)]
@@ -30,7 +37,7 @@ pub struct Cache {
     index: Mutex<Index>,
 }
 
-/// The cached blobs. Every shard uses it, so no operation visits all of them.
+/// The cached blobs. Every shard uses it, so nothing that a shard does visits all of them.
 #[derive(Debug, Default)]
 struct Index {
     /// Each blob, and when it was last opened. An entry is in use while it has other owners.
@@ -68,8 +75,11 @@ impl Index {
 pub struct Entry {
     pub digest: Digest,
     pub bytes: u64,
-    /// Held by the shard that is downloading. Has the hashes of the blob's blocks once a range has been requested.
-    pub download: tokio::sync::Mutex<Vec<BlockHash>>,
+    /// Held by the shard that is downloading.
+    pub download: tokio::sync::Mutex<()>,
+    /// The hashes of the blob's blocks, once a range has been requested.
+    pub hashes: OnceLock<Vec<BlockHash>>,
+    uses: users::Uses,
     /// The path of the complete file.
     path: PathBuf,
     /// `None` once the blob is complete.
@@ -90,12 +100,13 @@ impl Cache {
         let mut index = Index::default();
         for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let digest = file.file_name().to_str().and_then(unhex).map(Digest);
-            match digest.zip(file.metadata().ok()) {
+            // Without a user, nobody would ever say that the blob has been deleted.
+            match digest.zip(file.metadata().ok()).filter(|_| User::load(&file.path()).is_some()) {
                 Some((digest, found)) => {
                     let entry = Entry::new(digest, found.len(), file.path(), None);
                     index.insert(found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
                 }
-                None => drop(fs::remove_file(file.path())),
+                None => remove_files(&file.path()),
             }
         }
         let cache = Cache { folder, bytes_max, index: Mutex::new(index) };
@@ -107,13 +118,13 @@ impl Cache {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the size of a blob, if it has an entry.
+    /// Returns the size of a blob, if this process has used it. A file from before may have been truncated.
     pub fn bytes(&self, digest: &Digest) -> Option<u64> {
-        self.index().entries.get(digest).map(|(_, entry)| entry.bytes)
+        self.index().entries.get(digest).filter(|(_, entry)| entry.uses.is_verified()).map(|(_, entry)| entry.bytes)
     }
 
     /// Returns the entry of a blob and its file, which is empty if the blob is new.
-    pub fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
+    fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
         let mut index = self.index();
         if let Some((_, entry)) = index.entries.get(&digest).filter(|(_, entry)| entry.bytes == bytes).cloned() {
             index.insert(SystemTime::now(), entry.clone());
@@ -130,7 +141,7 @@ impl Cache {
         file.set_permissions(Permissions::from_mode(0o444))?;
         file.set_len(bytes)?;
         let file = Arc::new(file);
-        let partial = Partial { file: file.clone(), is_present: vec![false; bytes.div_ceil(BLOCK_BYTES) as usize] };
+        let partial = Partial { file: file.clone(), is_present: vec![false; bytes.div_ceil(CHUNK_BYTES) as usize] };
         let entry = Entry::new(digest, bytes, path, Some(partial));
         index.insert(SystemTime::now(), entry.clone());
         Ok((entry, file))
@@ -140,7 +151,7 @@ impl Cache {
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
         let bytes = range.end - range.start;
-        let (mut index, charged) = (self.index(), entry.bytes.min(present * BLOCK_BYTES + bytes));
+        let (mut index, charged) = (self.index(), entry.bytes.min(present * CHUNK_BYTES + bytes));
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
         // The entry has been replaced if its file was deleted.
         if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
@@ -167,19 +178,29 @@ impl Cache {
 
 fn remove_files(path: &Path) {
     let _ = fs::remove_file(path);
+    let _ = fs::remove_file(User::path(path));
     let _ = fs::remove_file(path.with_extension(PARTIAL));
 }
 
-/// Returns the blocks that overlap a range of bytes.
-pub fn blocks(range: &Range<u64>) -> Range<usize> {
-    (range.start / BLOCK_BYTES) as usize..range.end.div_ceil(BLOCK_BYTES) as usize
+/// Returns the chunks that overlap a range of bytes.
+fn chunks(range: &Range<u64>) -> Range<usize> {
+    (range.start / CHUNK_BYTES) as usize..range.end.div_ceil(CHUNK_BYTES) as usize
 }
 
 impl Entry {
     fn new(digest: Digest, bytes: u64, path: PathBuf, partial: Option<Partial>) -> Arc<Entry> {
         // An incomplete blob holds a file descriptor. Charging a minimum for it limits their number.
         let charged_bytes = AtomicU64::new(if partial.is_some() { bytes.min(WHOLE_BYTES_MAX) } else { bytes });
-        Arc::new(Entry { digest, bytes, download: Default::default(), path, partial: partial.into(), charged_bytes })
+        Arc::new(Entry {
+            digest,
+            bytes,
+            download: Default::default(),
+            hashes: OnceLock::new(),
+            uses: users::Uses::of(&path),
+            path,
+            partial: partial.into(),
+            charged_bytes,
+        })
     }
 
     fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
@@ -202,21 +223,21 @@ impl Entry {
     /// Returns what to request next in order to have `range`, or `None` if all of it is present.
     pub fn next_download(&self, range: &Range<u64>) -> Option<Range<u64>> {
         let partial = self.partial();
-        let (is_present, wanted) = (&partial.as_ref()?.is_present, blocks(range));
+        let (is_present, wanted) = (&partial.as_ref()?.is_present, chunks(range));
         let first = wanted.clone().find(|block| !is_present[*block])?;
         if self.bytes <= WHOLE_BYTES_MAX || wanted.len() == is_present.len() && !is_present.contains(&true) {
             return Some(0..self.bytes);
         }
-        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
+        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / CHUNK_BYTES) as usize);
         let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();
-        Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
+        Some(first as u64 * CHUNK_BYTES..self.bytes.min((first + count) as u64 * CHUNK_BYTES))
     }
 
     /// Records a verified download.
     pub fn add(&self, range: &Range<u64>) -> io::Result<()> {
         let mut partial = self.partial();
         let Some(Partial { is_present, .. }) = &mut *partial else { return Ok(()) };
-        is_present[blocks(range)].fill(true);
+        is_present[chunks(range)].fill(true);
         if !is_present.contains(&false) {
             fs::rename(self.path.with_extension(PARTIAL), &self.path)?;
             *partial = None;

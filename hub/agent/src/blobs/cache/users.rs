@@ -1,0 +1,142 @@
+//! Which jobs have used each cached blob. A blob is verified again for each new job, and its last user is what lets the agent
+//! ask the hub whether it has been deleted.
+
+use super::{CHUNK_BYTES, Cache, Entry, remove_files};
+use crate::machine::disk;
+use forge_adapters::encoding::{decode, encode};
+use forge_event::{Digest, JobId, ProjectId};
+use forge_protocol::CachedBlobs;
+use forge_protocol::blocks::are_blocks_of;
+use forge_protocol::limits::CACHED_BLOBS_MAX;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Maximum number of jobs for which a blob counts as verified.
+const JOBS_MAX: usize = 32;
+
+/// A job that has used a blob, and the proof that the agent has worked on it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct User {
+    pub project: ProjectId,
+    pub job: JobId,
+    pub write_query: String,
+}
+
+impl User {
+    /// Returns where the last user of the blob at this path is saved: in a folder beside the cache.
+    pub(super) fn path(blob: &Path) -> PathBuf {
+        blob.parent().unwrap_or(blob).with_extension("users").join(blob.file_stem().unwrap_or_default())
+    }
+
+    pub(super) fn load(blob: &Path) -> Option<User> {
+        decode(&fs::read(User::path(blob)).ok()?)
+    }
+
+    fn save(&self, blob: &Path) -> io::Result<()> {
+        let path = User::path(blob);
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(path, encode(self))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Uses {
+    last: Mutex<Option<Arc<User>>>,
+    /// Locked during a verification, so that the job's other shards wait for it.
+    verified_for: Mutex<VecDeque<JobId>>,
+}
+
+impl Uses {
+    pub fn is_verified(&self) -> bool {
+        self.verified_for.try_lock().is_ok_and(|jobs| !jobs.is_empty())
+    }
+
+    pub fn of(blob: &Path) -> Uses {
+        Uses { last: User::load(blob).map(Arc::new).into(), verified_for: Mutex::default() }
+    }
+}
+
+/// The last blob that the hub has been asked about in the current round.
+pub type Cursor = Option<(ProjectId, Digest)>;
+
+impl Cache {
+    /// Returns the entry of a blob and its file, for a job. Whatever the file contains has been verified.
+    pub fn entry_for(&self, user: &Arc<User>, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
+        let (entry, file) = self.entry(digest, bytes)?;
+        let mut verified_for = entry.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner);
+        if !verified_for.contains(&user.job) {
+            if !entry.is_intact(&file) {
+                tracing::warn!(%digest, "cached blob is corrupt; downloading it again");
+                self.remove_if(&digest, |known| Arc::ptr_eq(known, &entry));
+                drop(verified_for);
+                return self.entry_for(user, digest, bytes);
+            }
+            verified_for.truncate(JOBS_MAX - 1);
+            verified_for.push_front(user.job);
+            *entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(user.clone());
+            user.save(&entry.path)?;
+        }
+        drop(verified_for);
+        Ok((entry, file))
+    }
+
+    /// Returns the next blobs to ask the hub about. After the last ones, `cursor` is `None` again.
+    pub fn inventory(&self, cursor: &mut Cursor) -> Option<CachedBlobs> {
+        let used = |(_, entry): &(_, Arc<Entry>)| {
+            let user = entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+            Some(((user.project, entry.digest), user)).filter(|(key, _)| Some(*key) > *cursor)
+        };
+        let rest: Vec<_> = self.index().entries.values().filter_map(used).collect();
+        *cursor = None;
+        let project = rest.iter().map(|(_, user)| user.project).min()?;
+        let next = Vec::from_iter(rest.iter().filter(|(_, user)| user.project == project).take(CACHED_BLOBS_MAX));
+        *cursor = next.last().map(|(key, _)| *key).filter(|_| next.len() < rest.len());
+        let write_query = next.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
+        Some(CachedBlobs { write_query, blobs: next.iter().map(|((_, digest), user)| (user.job, *digest)).collect() })
+    }
+
+    /// Deletes a blob, unless a shard has it open. The next round then asks again.
+    pub fn delete(&self, digest: &Digest) {
+        self.remove_if(digest, |entry| Arc::strong_count(entry) == 1);
+    }
+
+    fn remove_if(&self, digest: &Digest, condition: impl Fn(&Arc<Entry>) -> bool) {
+        let mut index = self.index();
+        if index.entries.get(digest).is_some_and(|(_, entry)| condition(entry))
+            && let Some(entry) = index.remove(digest)
+        {
+            remove_files(&entry.path);
+        }
+    }
+}
+
+impl Entry {
+    pub fn distrust(&self) {
+        self.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// Returns whether the chunks that are present can be read, and match the digest.
+    fn is_intact(&self, file: &File) -> bool {
+        let is_present = self.partial().as_ref().map(|partial| partial.is_present.clone());
+        let (mut hasher, mut buffer) = (blake3::Hasher::new(), Vec::new());
+        let mut parts = disk::split(0..self.bytes)
+            .filter(|part| is_present.as_ref().is_none_or(|chunks| chunks[(part.start / CHUNK_BYTES) as usize]));
+        let are_valid = parts.all(|part| {
+            buffer.resize((part.end - part.start) as usize, 0);
+            if file.read_exact_at(&mut buffer, part.start).is_err() {
+                return false;
+            }
+            if is_present.is_some() {
+                return self.hashes.get().is_some_and(|hashes| are_blocks_of(hashes, part.start, &buffer));
+            }
+            hasher.update(&buffer);
+            true
+        });
+        are_valid && (is_present.is_some() || hasher.finalize() == self.digest.0)
+    }
+}

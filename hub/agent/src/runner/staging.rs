@@ -1,0 +1,76 @@
+//! Creates the file of an input, with its contents, its executable bit and its modification time.
+
+use super::scratch::unwritable;
+use crate::blobs::ShardBlobs;
+use crate::machine::disk::split;
+use forge_adapters::command::{EntryKind, TreeEntry};
+use forge_kernels::host::{Host, Stop};
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+/// A smaller input is always copied.
+const LINKED_BYTES_MIN: u64 = 16 << 20;
+
+fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
+    let (ns, epoch) = (entry.mtime_ns?, SystemTime::UNIX_EPOCH);
+    let distance = Duration::from_nanos(ns.unsigned_abs());
+    Some(if ns < 0 { epoch - distance } else { epoch + distance })
+}
+
+/// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
+pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
+    let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
+    let Some(blobs) = ShardBlobs::of(host).filter(|_| stored.digest == *digest && stored.bytes >= LINKED_BYTES_MIN)
+    else {
+        return Ok(false);
+    };
+    let whole = 0..host.blobs().bytes(digest)?;
+    if whole.end != stored.bytes || !blobs.link(digest, &[whole], path)? {
+        return Ok(false);
+    }
+    // All links share one modification time, which the first of them sets.
+    let adopt = || -> io::Result<bool> {
+        let (file, found) = (File::open(path)?, fs::metadata(path)?);
+        match mtime(entry).filter(|wanted| found.modified().ok() != Some(*wanted)) {
+            None => Ok(true),
+            Some(wanted) if found.nlink() <= 2 => file.set_modified(wanted).map(|()| true),
+            Some(_) => fs::remove_file(path).map(|()| false),
+        }
+    };
+    adopt().map_err(unwritable)
+}
+
+/// Copies a file out of its blob, and verifies it against its own digest.
+pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<File, Stop> {
+    if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
+        return Ok(file);
+    }
+    // Either the cache has been corrupted since it was verified, or the manifest is wrong.
+    if let Some((blobs, stored)) = ShardBlobs::of(host).zip(entry.stored()) {
+        blobs.distrust(&stored.digest)?;
+    }
+    try_copy(entry, path, has_write_bit, host)?
+        .ok_or_else(|| Stop::failed("input-mismatch", format!("the input `{}` does not match its digest", entry.path)))
+}
+
+fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {
+    let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
+    let (mut file, mut hasher) = (File::create_new(path).map_err(unwritable)?, blake3::Hasher::new());
+    let mut buffer = Vec::new();
+    for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {
+        buffer.resize((part.end - part.start) as usize, 0);
+        host.read(&stored.digest, part.start, &mut buffer)?;
+        hasher.update(&buffer);
+        file.write_all(&buffer).map_err(unwritable)?;
+    }
+    if hasher.finalize() != digest.0 {
+        return fs::remove_file(path).map(|()| None).map_err(unwritable);
+    }
+    let mode = 0o444 | if *is_executable { 0o111 } else { 0 } | if has_write_bit { 0o200 } else { 0 };
+    file.set_permissions(Permissions::from_mode(mode)).map_err(unwritable)?;
+    mtime(entry).map_or(Ok(()), |time| file.set_modified(time)).map_err(unwritable)?;
+    Ok(Some(file))
+}

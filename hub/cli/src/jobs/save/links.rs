@@ -1,0 +1,100 @@
+//! Creates the empty folders and the links among a task's outputs.
+//!
+//! A link must lead to an output. Otherwise a task could pass off one of the user's files as its result, or have it uploaded
+//! with the next job. The file system decides where a link leads, so it does not matter what it passes through.
+
+use super::{Save, check};
+use forge_adapters::command::resolve_link;
+use forge_api::task::TaskOutput;
+use forge_api::tree::{FileEntry, FileType};
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+/// Maximum length of a chain of links.
+const HOPS_MAX: usize = 8;
+
+pub struct Links<'a> {
+    save: &'a Save,
+    task: u32,
+    links: Vec<&'a TaskOutput>,
+    /// The device and inode of the task's folders that are new, or that the user has declared as outputs.
+    folders: HashSet<(u64, u64)>,
+}
+
+impl<'a> Links<'a> {
+    /// Creates the folders. This has to come before the files, to tell which folders are new.
+    pub fn prepare(save: &'a Save, task: u32, outputs: &'a [TaskOutput]) -> Links<'a> {
+        let mut this = Links { save, task, links: Vec::new(), folders: HashSet::new() };
+        let admit = |output: &TaskOutput| check(save.declared.as_deref(), task, output);
+        let has_links = outputs.iter().any(|output| output.entry.r#type == FileType::Link);
+        let folders = outputs.iter().filter(|output| has_links && admit(output).is_ok()).flat_map(
+            |TaskOutput { entry, saved_path }| {
+                let parents = saved_path.match_indices('/').map(|(end, _)| &saved_path[..end]);
+                parents.chain((entry.r#type == FileType::Folder).then_some(saved_path.as_str()))
+            },
+        );
+        for path in BTreeSet::from_iter(folders) {
+            let is_own = !save.folder.has(path) || (save.declared.is_some() && this.may_be_output(path));
+            if is_own && save.folder.add_folder(path).is_ok() {
+                this.folders.extend(this.identity(path));
+            }
+        }
+        for output in outputs.iter().filter(|output| output.entry.r#type != FileType::File) {
+            match admit(output) {
+                Ok(()) if output.entry.r#type == FileType::Link => this.links.push(output),
+                admitted => {
+                    save.note(&output.saved_path, admitted.and_then(|()| save.folder.add_folder(&output.saved_path)))
+                }
+            }
+        }
+        this
+    }
+
+    /// Creates the links, once the files have been saved.
+    pub fn create(mut self) {
+        let (save, mut links) = (self.save, std::mem::take(&mut self.links));
+        for _ in 0..HOPS_MAX {
+            links.retain(|TaskOutput { entry, saved_path }| {
+                let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {
+                    return true;
+                };
+                save.note(saved_path, save.folder.add_link(saved_path, target, save.declared.is_some()));
+                false
+            });
+        }
+        for link in links {
+            save.note(&link.saved_path, Err(io::Error::other("it links to something that is not an output")));
+        }
+    }
+
+    fn is_safe(&self, link: &str, target: &str) -> bool {
+        let is_unchanged = || self.save.path.join(link).read_link().is_ok_and(|old| old.as_os_str() == target);
+        let is_output = |path: &str| {
+            self.identity(path)
+                .is_some_and(|found| self.folders.contains(&found) || self.save.tally().saved.contains(&found))
+        };
+        // Whoever writes to a broken link creates its target.
+        let may_dangle = |path: &str| {
+            !self.save.folder.has(path)
+                && self.may_be_output(path)
+                && (parent(path) == parent(link) || is_output(parent(path)))
+        };
+        resolve_link(link, target)
+            .is_some_and(|path| !path.is_empty() && (is_output(&path) || may_dangle(&path) || is_unchanged()))
+    }
+
+    fn may_be_output(&self, saved_path: &str) -> bool {
+        let path = saved_path.strip_prefix(&format!("{}/", self.task)).unwrap_or(saved_path).into();
+        let output = TaskOutput { entry: FileEntry { path, ..FileEntry::default() }, saved_path: saved_path.into() };
+        check(self.save.declared.as_deref(), self.task, &output).is_ok()
+    }
+
+    fn identity(&self, path: &str) -> Option<(u64, u64)> {
+        self.save.path.join(path).metadata().ok().map(|found| (found.dev(), found.ino()))
+    }
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
+}

@@ -1,0 +1,79 @@
+//! Splits a download into its files. Each gets its name only once it has matched its digest.
+
+use super::folder::Staged;
+use super::{Save, has_digest};
+use forge_api::task::TaskOutput;
+use forge_client::Error;
+use std::fs::File;
+use std::io::{self, Write};
+use std::time::{Duration, SystemTime};
+
+/// Says why a file must not be saved.
+pub type Admit<'a> = dyn Fn(&TaskOutput) -> io::Result<()> + Sync + 'a;
+
+pub struct Unpacker<'a> {
+    save: &'a Save,
+    admit: &'a Admit<'a>,
+    rest: &'a [&'a TaskOutput],
+    /// The first of the `rest` once it has been started, or why its bytes are being discarded.
+    staged: Option<io::Result<Staged>>,
+    hasher: blake3::Hasher,
+}
+
+impl<'a> Unpacker<'a> {
+    pub fn new(save: &'a Save, files: &'a [&'a TaskOutput], admit: &'a Admit<'a>) -> Unpacker<'a> {
+        Unpacker { save, admit, rest: files, staged: None, hasher: blake3::Hasher::new() }
+    }
+
+    /// Returns the files that are not complete yet.
+    pub fn rest(&self) -> &[&TaskOutput] {
+        self.rest
+    }
+
+    /// Takes the next bytes. Empty files are saved as soon as it is their turn.
+    pub fn write(&mut self, mut chunk: &[u8]) -> Result<(), Error> {
+        while let [file, rest @ ..] = self.rest {
+            let stage =
+                || (self.admit)(file).and_then(|()| self.save.folder.stage(&file.saved_path, file.entry.executable));
+            let (part, after) =
+                chunk.split_at((file.entry.bytes - self.hasher.count()).min(chunk.len() as u64) as usize);
+            let staged = self
+                .staged
+                .take()
+                .unwrap_or_else(stage)
+                .and_then(|mut staged| staged.file.write_all(part).map(|()| staged));
+            if self.hasher.update(part).count() < file.entry.bytes {
+                self.staged = Some(staged);
+                return Ok(());
+            }
+            self.save.note(&file.saved_path, staged.and_then(|staged| self.commit(file, staged)));
+            self.hasher.reset();
+            (self.rest, chunk) = (rest, after);
+        }
+        if chunk.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::InvalidResponse("a download is longer than its files".into()))
+        }
+    }
+
+    fn commit(&self, file: &TaskOutput, staged: Staged) -> io::Result<()> {
+        if !has_digest(&file.entry, self.hasher.finalize()) {
+            return Err(io::Error::other("checksum mismatch"));
+        }
+        if let Some(ns) = file.entry.mtime_ns {
+            let (epoch, distance) = (SystemTime::UNIX_EPOCH, Duration::from_nanos(ns.unsigned_abs()));
+            // An agent's clock may be ahead, and `make` would take a file from the future for up to date after an edit.
+            staged.file.set_modified(if ns < 0 {
+                epoch - distance
+            } else {
+                SystemTime::now().min(epoch + distance)
+            })?;
+        }
+        // An input that the task has not touched must not undo what the user has edited in the meantime.
+        let is_recent =
+            |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
+        let is_stale = !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
+        self.save.tally().commit(staged, self.save.declared.is_some() && !is_stale)
+    }
+}

@@ -1,0 +1,49 @@
+//! The health of the nodes and the failure tolerance, which cover files as well as the log.
+
+use super::peers::{MemberStatus, NodeInfo, Peers};
+use forge_api::cluster::{MemberState, Quorum};
+use forge_event::NodeId;
+use forge_log::{Health, Status};
+
+/// Combines what the leader sees of a member with what the member says about itself.
+pub fn member_state(health: Health, info: Option<&NodeInfo>, status: &Status) -> MemberState {
+    match (health, info) {
+        (Health::Lost, _) => MemberState::Lost,
+        (_, Some(info)) if info.is_repairing => MemberState::Repairing,
+        (_, Some(info)) if info.is_storage_degraded => MemberState::Stalled,
+        (Health::Stalled, _) => MemberState::Stalled,
+        (_, Some(info)) if info.blobs.error.is_some() || info.damaged_records.is_some() => MemberState::Degraded,
+        (Health::Lagging, _) => MemberState::Lagging,
+        (Health::Unknown, _) | (_, None) => MemberState::Unknown,
+        (Health::Healthy, Some(info)) if info.blobs.is_complete(status) => MemberState::Healthy,
+        (Health::Healthy, _) => MemberState::Syncing,
+    }
+}
+
+impl Peers {
+    /// Returns what a node has last said about itself, unless it has been silent since.
+    pub fn info_of(&self, node: NodeId) -> Option<NodeInfo> {
+        if node == self.hub.node() { Some(self.node_info()) } else { self.statuses().of(node).map(|seen| seen.info) }
+    }
+
+    /// Returns a node's state, given the leader's view of the members if there is one.
+    pub fn state_of(&self, node: NodeId, seen: &[MemberStatus], status: &Status) -> MemberState {
+        match (seen.iter().find(|member| member.node == node), self.info_of(node)) {
+            _ if self.statuses().is_stopped(node) => MemberState::Lost,
+            (Some(seen), info) => member_state(seen.health, info.as_ref(), status),
+            (None, Some(info)) if info.is_repairing => MemberState::Repairing,
+            (None, Some(_)) if self.hub.working_leader().is_none() => MemberState::Leaderless,
+            (None, None) if self.statuses().had_time_to_poll() => MemberState::Lost,
+            (None, _) => MemberState::Unknown,
+        }
+    }
+
+    /// Returns how many voters can fail for good without the loss of the quorum or of a file.
+    pub fn quorum(&self, seen: &[MemberStatus], status: &Status) -> Quorum {
+        let voters = || status.members.iter().filter(|member| member.voter).map(|member| member.node);
+        let stays = |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
+        let healthy = voters().filter(stays).filter(|node| self.state_of(*node, seen, status) == MemberState::Healthy);
+        let (size, healthy) = (voters().count() as u64 / 2 + 1, healthy.count() as u64);
+        Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) }
+    }
+}

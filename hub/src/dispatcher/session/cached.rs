@@ -1,0 +1,32 @@
+//! Tells an agent which of its cached blobs have been deleted. The agent asks, so it does not matter how long it was offline.
+
+use super::Session;
+use forge_event::{Digest, JobId};
+use forge_network::Connection;
+use forge_protocol::limits::{CACHED_BLOBS_MAX, CACHED_INTERVAL_MS_MIN};
+use forge_protocol::{CachedBlobs, HubToAgent};
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl<C: Connection> Session<'_, C> {
+    pub(super) async fn handle_cached(&mut self, CachedBlobs { write_query, mut blobs }: CachedBlobs) {
+        if blobs.len() > CACHED_BLOBS_MAX {
+            return self.protocol_error("too many cached blobs in one message");
+        }
+        if Instant::now() < self.cached_at {
+            return;
+        }
+        self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
+        if let Some(project) = self.dispatcher.blobs.project_granted(&write_query, self.agent) {
+            // The answer must not depend on what an open job has written, which would reveal a spot check.
+            self.hub.read(|world| {
+                let is_over = |job: JobId| job.0 <= world.head.events && world.jobs.open(job).is_none();
+                blobs.retain(|(job, digest)| is_over(*job) && world.tenants.blobs().visible(project, digest).is_none());
+            });
+        }
+        let deleted: Vec<Digest> = blobs.into_iter().map(|(_, digest)| digest).collect();
+        if !deleted.is_empty() {
+            self.send_control(&HubToAgent::Evict(deleted)).await;
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Whether a node has the files that the log refers to.
+
+use forge_event::NodeId;
+use forge_log::Status;
+use serde::{Deserialize, Serialize};
+
+/// What a node found when it last compared its disk with the log, and how far it has repaired the difference.
+///
+/// A blob is acknowledged once a majority of the voters has it. That majority is gone if a disk is replaced or the voters
+/// change, so a node counts towards the failure tolerance only after it has checked under the current voters.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct BlobHealth {
+    /// The voters at the time of the comparison, or `None` if there has been none since the node started.
+    pub voters: Option<Vec<NodeId>>,
+    /// The number of blobs that the node should have. It is 0 with an object store.
+    pub total_count: u64,
+    /// Those that it has yet to copy, and their size.
+    pub missing_count: u64,
+    pub missing_bytes: u64,
+    /// Those of the missing ones that it has failed to copy.
+    pub blocked_count: u64,
+    /// The blobs that no node has. They do not count as missing.
+    pub lost_count: u64,
+    /// Why the node cannot store or read its files.
+    pub error: Option<String>,
+}
+
+impl BlobHealth {
+    /// Returns whether the node had every blob when it last checked.
+    pub fn is_synced(&self) -> bool {
+        self.voters.is_some() && self.missing_count == 0 && self.error.is_none()
+    }
+
+    /// Returns whether that check was made under the current voters.
+    pub fn is_complete(&self, status: &Status) -> bool {
+        self.is_synced() && self.voters == settled_voters(status)
+    }
+}
+
+/// Returns the voters, or `None` while they are changing.
+pub fn settled_voters(status: &Status) -> Option<Vec<NodeId>> {
+    (!status.changing).then(|| status.members.iter().filter(|member| member.voter).map(|member| member.node).collect())
+}

@@ -1,0 +1,95 @@
+//! Notices damage to the database, and swaps in a replacement while the node runs.
+
+use super::tables;
+use super::tables::dump;
+use super::{RetiredJobs, guarded, lock};
+use std::io::{self, ErrorKind, Write};
+use std::sync::{Arc, Mutex};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Condition {
+    #[default]
+    Intact,
+    /// With the first error. Changes stay queued meanwhile, so that they can be applied to the replacement.
+    Damaged(String),
+    /// Neither the log nor a peer could replace it. Dumps now leave out what is damaged.
+    Unrepaired(String),
+}
+
+/// The condition, shared with the readers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Alarm(Arc<Mutex<Condition>>);
+
+impl Alarm {
+    pub fn note(&self, error: &io::Error) {
+        let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
+        if let (true, condition @ Condition::Intact) = (is_damage, &mut *lock(&self.0)) {
+            *condition = Condition::Damaged(error.to_string());
+        }
+    }
+
+    pub fn watcher<T>(&self) -> impl Fn(&io::Result<T>) + use<T> {
+        let alarm = self.clone();
+        move |read| {
+            if let Err(error) = read {
+                alarm.note(error);
+            }
+        }
+    }
+}
+
+impl RetiredJobs {
+    pub fn condition(&self) -> Condition {
+        lock(&self.0.alarm.0).clone()
+    }
+
+    pub(crate) fn set_condition(&self, condition: Condition) {
+        *lock(&self.0.alarm.0) = condition;
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        self.condition() != Condition::Intact
+    }
+
+    /// Runs work on the database, and notes any damage that it meets.
+    pub(super) fn watched<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        guarded(work).inspect_err(|error| self.0.alarm.note(error))
+    }
+
+    /// Writes a dump, and fails at the first damage.
+    pub(crate) fn export_intact(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.write(false)?;
+        self.watched(|| dump::export(&*self.database()?, out, &mut Err))
+    }
+
+    /// Returns an empty projection beside this one, for [`RetiredJobs::replace`].
+    pub(crate) fn create_replacement(&self) -> io::Result<RetiredJobs> {
+        let path = self.0.path.as_ref().ok_or(ErrorKind::Unsupported)?.with_extension("new");
+        // It may be left from an earlier attempt.
+        let _ = std::fs::remove_file(&path);
+        RetiredJobs::open_file(path)
+    }
+
+    /// Takes over the file of a replacement.
+    ///
+    /// # Errors
+    /// If that lacks changes which are no longer queued, or on I/O errors.
+    pub(crate) fn replace(&self, new: &RetiredJobs) -> io::Result<()> {
+        let (from, to) = new.0.path.as_ref().zip(self.0.path.as_ref()).ok_or(ErrorKind::Unsupported)?;
+        new.write(true)?;
+        let (_writing, position) = (lock(&self.0.writing), lock(&new.0.queue).position);
+        if position.head.events < lock(&self.0.queue).dropped_upto {
+            return Err(io::Error::other("the replacement is out of date"));
+        }
+        // A scan that has just written these to the old database goes on to read the new one.
+        let queue = lock(&self.0.queue).clone();
+        if queue.position.head.events > position.head.events {
+            tables::write(&*new.database()?, queue.position, &queue.changes, false)?;
+        }
+        std::fs::rename(from, to)?;
+        *lock(&self.0.database) = lock(&new.0.database).take();
+        lock(&self.0.queue).advance(position);
+        self.set_condition(Condition::Intact);
+        to.parent().map_or(Ok(()), forge_log::files::sync_folder)
+    }
+}

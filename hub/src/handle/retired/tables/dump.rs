@@ -1,0 +1,131 @@
+//! The dump of the projection: a frame with its position, and then the entries of each primary table followed by an empty frame.
+//!
+//! Exporting checks every record against its checksum, its key and its index entries. Importing rebuilds the indexes.
+
+use super::super::guarded;
+use super::*;
+use redb::{Key, ReadTransaction, Value};
+
+/// Receives each piece of damage, and returns an error unless the dump should go on without what is damaged.
+pub type OnDamage<'a> = &'a mut dyn FnMut(io::Error) -> io::Result<()>;
+
+fn ensure(holds: bool) -> io::Result<()> {
+    if holds { Ok(()) } else { Err(corrupt("a record does not match its key or an index")) }
+}
+
+/// Calls `visit` with each entry of a table. A damaged page ends the walk.
+fn walk<K: Key, V: Value>(
+    transaction: &ReadTransaction,
+    table: TableDefinition<K, V>,
+    on_damage: OnDamage<'_>,
+    mut visit: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut judge =
+        |error: io::Error| if error.kind() == io::ErrorKind::InvalidData { on_damage(error) } else { Err(error) };
+    let walked = guarded(|| {
+        transaction.open_table(table).map_err(failure)?.iter().map_err(failure)?.try_for_each(|entry| {
+            let (key, value) = entry.map_err(failure)?;
+            visit(key.value(), value.value()).or_else(&mut judge)
+        })
+    });
+    walked.or_else(judge)
+}
+
+/// Calls `visit` with each blob, in the order of their digests.
+pub fn blobs(
+    transaction: &ReadTransaction,
+    on_damage: OnDamage<'_>,
+    mut visit: impl FnMut(TaskBlob) -> io::Result<()>,
+) -> io::Result<()> {
+    walk(transaction, BLOBS, on_damage, |key, bytes| {
+        let blob: TaskBlob = decode(bytes)?;
+        visit(blob).and(ensure(key == (blob.digest.0, blob.job.0)))
+    })
+}
+
+pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
+    let (transaction, end) = (database.begin_read().map_err(failure)?, frame(VERSION, &[]));
+    out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
+    let by_end = transaction.open_table(BY_END).map_err(failure)?;
+    let by_class = transaction.open_table(BY_CLASS).map_err(failure)?;
+    walk(&transaction, JOBS, on_damage, |id, bytes| {
+        let record: RetiredJob = decode(bytes)?;
+        out.write_all(bytes)?;
+        let class = super::class_key(&record);
+        ensure(by_class.get(class).map_err(failure)?.is_some_and(|sums| sums.value() == (1, record.job.charged)))?;
+        ensure(id == record.id.0 && by_end.get(end_key(&record)).map_err(failure)?.is_some())
+    })?;
+    out.write_all(&end)?;
+    let sources = transaction.open_table(SOURCES).map_err(failure)?;
+    walk(&transaction, USERS, on_damage, |(source, job), ()| {
+        out.write_all(&encode(&(source, job)))?;
+        ensure(sources.get((job, source)).map_err(failure)?.is_some())
+    })?;
+    out.write_all(&end)?;
+    let garbage = transaction.open_table(GARBAGE).map_err(failure)?;
+    let is_garbage = |job: u64| garbage.get(job).map(|found| found.is_some()).map_err(failure);
+    let by_sequence = transaction.open_table(BY_SEQUENCE).map_err(failure)?;
+    walk(&transaction, ROWS, on_damage, |(job, task), bytes| {
+        if is_garbage(job)? {
+            return Ok(());
+        }
+        let row: TaskRow = parse(bytes).map_err(|reason| corrupt(format!("task {task} of job j{job}: {reason}")))?;
+        out.write_all(bytes)?;
+        let indexed = by_sequence.get((job, row.sequence)).map_err(failure)?.map(|task| task.value());
+        ensure((job, task) == (row.job.0, row.task.into()) && indexed == Some(task))
+    })?;
+    out.write_all(&end)?;
+    blobs(
+        &transaction,
+        on_damage,
+        |blob| if is_garbage(blob.job.0)? { Ok(()) } else { out.write_all(&encode(&blob)) },
+    )?;
+    out.write_all(&end)
+}
+
+/// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
+pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
+    let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
+    let (transaction, stored) = begin(database, true)?;
+    if stored.cluster == position.cluster && stored.head.events >= position.head.events {
+        io::copy(dump, &mut io::sink())?;
+        return commit(transaction, stored).map(|()| stored);
+    }
+    for table in Vec::from_iter(transaction.list_tables().map_err(failure)?) {
+        transaction.delete_table(table).map_err(failure)?;
+    }
+    let mut tables = Tables::open(&transaction)?;
+    read_entries(dump, |record: RetiredJob, encoded| tables.add(&record, encoded))?;
+    read_entries(dump, |(source, job): (u64, u64), _| tables.add_source(job, source))?;
+    read_entries(dump, |row: TaskRow, encoded| tables.add_row(&row, encoded))?;
+    read_entries(dump, |blob: TaskBlob, encoded| tables.add_blob(&blob, encoded))?;
+    drop(tables);
+    commit(transaction, position).map(|()| position)
+}
+
+fn malformed(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"))
+}
+
+/// Calls `each` with the value and the bytes of every frame up to the next empty one.
+fn read_entries<T: DeserializeOwned>(
+    dump: &mut dyn Read,
+    mut each: impl FnMut(T, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    loop {
+        let bytes = read_frame(dump)?;
+        if payload(&bytes).map_err(malformed)?.is_empty() {
+            return Ok(());
+        }
+        each(parse(&bytes).map_err(malformed)?, &bytes)?;
+    }
+}
+
+/// Reads one frame without checking it.
+fn read_frame(dump: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; FRAME_HEADER_BYTES];
+    dump.read_exact(&mut bytes)?;
+    let length = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
+    dump.take(length.into()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

@@ -1,0 +1,225 @@
+//! The input files of a job with tasks, and the output files of each task.
+
+use super::super::blob_download::{REPR_DIGEST, digest_field};
+use super::super::blob_request::read_slice;
+use super::table::TaskTable;
+use super::task_number;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use bytes::Bytes;
+use forge_adapters::command::{EntryKind, Slice, TreeEntry, tree_digest};
+use forge_api::file;
+use forge_api::problem::Problem;
+use forge_api::tree::{FileEntry, InputTree};
+use forge_event::{Digest, ProjectId};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::io;
+use std::ops::Range;
+
+/// Lists the input files of a command, or the modules of a Python job, by path.
+#[utoipa::path(get, path = "/v1/jobs/{id}/inputs", operation_id = "listInputs", tag = "jobs",
+    params(("id" = String, Path), ("first" = Option<u32>, Query, description = "List only this many. By default, all are listed")),
+    responses((status = 200, body = InputTree)), security(("key" = ["jobs:read"])))]
+pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let first = request.parse_parameter("first", str::parse::<u32>)?.unwrap_or(u32::MAX) as usize;
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let describe = move |entries: Vec<TreeEntry>| InputTree {
+        digest: tree_digest(&entries).to_string(),
+        count: entries.len() as u64,
+        bytes: entries.iter().map(TreeEntry::bytes).sum(),
+        files: entries.into_iter().take(first).map(FileEntry::from).collect(),
+    };
+    let tree = table.query(&request, move |rows| rows.inputs().map(describe)).await?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &tree), view.index())))
+}
+
+/// Downloads an input file, or a byte range of it.
+#[utoipa::path(get, path = "/v1/jobs/{id}/inputs/{*path}", operation_id = "getInputFile", tag = "jobs",
+    params(("id" = String, Path), ("path" = String, Path, description = "The file's `path`. Its slashes need not be escaped"), ("Range" = Option<String>, Header)),
+    responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 304, description = "Not modified"),
+        (status = 416, description = "The range is outside the contents")),
+    security(("key" = ["blobs"])))]
+pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let project = table.job.project();
+    let find = move |entries| {
+        Download::of_file(entries, &path).ok_or_else(|| Problem::not_found(format!("input `{path:.256}` of job {id}")))
+    };
+    table.query(&request, move |rows| find(rows.inputs()?)).await?.send(request, view, project).await
+}
+
+/// Downloads an output file of a task, or a byte range of it.
+///
+/// Whatever the program wrote, it is sent as an attachment of type `application/octet-stream`, so that a browser never
+/// runs it.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
+        ("Range" = Option<String>, Header)),
+    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 304, description = "Not modified"),
+        (status = 416, description = "The range is outside the file")),
+    security(("key" = ["jobs:read"])))]
+pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let find = move |entries| {
+        Download::of_file(entries, &path)
+            .ok_or_else(|| Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}")))
+    };
+    table
+        .query(&request, move |rows| find(rows.outputs(&rows.entry(number)?)?))
+        .await?
+        .send(request, view, project)
+        .await
+}
+
+/// Downloads all output files of a task at once, or a byte range of them.
+///
+/// Their contents follow one another in the order of the task's `outputs`, which have their sizes and digests.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "jobs",
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"), ("Range" = Option<String>, Header)),
+    responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 304, description = "Not modified"),
+        (status = 416, description = "The range is outside the contents")),
+    security(("key" = ["jobs:read"])))]
+pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
+    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let all = |entries: Vec<TreeEntry>| Download {
+        path: None,
+        digest: tree_digest(&entries),
+        slices: entries.iter().filter_map(TreeEntry::stored).copied().collect(),
+    };
+    table
+        .query(&request, move |rows| rows.outputs(&rows.entry(number)?).map(all))
+        .await?
+        .send(request, view, project)
+        .await
+}
+
+/// One file, which has a path, or all files of a tree.
+struct Download {
+    path: Option<String>,
+    digest: Digest,
+    slices: Vec<Slice>,
+}
+
+impl Download {
+    fn of_file(entries: Vec<TreeEntry>, path: &str) -> Option<Download> {
+        let TreeEntry { path, kind, .. } = entries.into_iter().find(|entry| entry.path == path)?;
+        let EntryKind::File { digest, stored, .. } = kind else { return None };
+        Some(Download { path: Some(path), digest, slices: vec![stored] })
+    }
+
+    async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
+        let (etag, bytes) = (format!("\"{}\"", self.digest), self.slices.iter().map(|slice| slice.bytes).sum());
+        if response::etag_matches(&request.headers, &etag) {
+            return Ok(response::conditional(&request.headers, &etag, response::not_modified));
+        }
+        let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
+            Some(None) => return Ok(response::range_not_satisfiable(bytes)),
+            range => range.flatten(),
+        };
+        let wanted = range.map_or(0..bytes, |(first, last)| first..last + 1);
+        let expected = (self.path.is_some() && wanted == (0..bytes)).then_some((self.digest, bytes));
+        let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let mut response = response::with_type(
+            status,
+            file::OCTET_STREAM,
+            body(request, project, reads(&self.slices, &wanted), expected).await?,
+        );
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_LENGTH, (wanted.end - wanted.start).into());
+        headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
+        response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(self.path.as_deref()));
+        response::set_header(headers, header::ETAG, &etag);
+        if self.path.is_some() {
+            response::set_header(headers, REPR_DIGEST, &digest_field(&self.digest));
+        }
+        if let Some((first, last)) = range {
+            response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
+        }
+        Ok(view.mark(response::with_log_index(response, view.index())))
+    }
+}
+
+/// Returns the fewest slices that make up a range of the concatenation of `slices`.
+fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
+    let (mut reads, mut start) = (Vec::<Slice>::new(), 0);
+    for slice in slices {
+        let [from, to] = [wanted.start, wanted.end].map(|at| at.saturating_sub(start).min(slice.bytes));
+        let next = Slice { offset: slice.offset + from, bytes: to - from, ..*slice };
+        match reads.last_mut() {
+            _ if next.bytes == 0 => {}
+            Some(last) if (last.digest, last.offset + last.bytes) == (next.digest, next.offset) => {
+                last.bytes += next.bytes
+            }
+            _ => reads.push(next),
+        }
+        start += slice.bytes;
+    }
+    reads
+}
+
+/// The first slice is opened at once, so that a client which resumes after a broken stream learns the reason.
+///
+/// Only its author vouches for a packed file's digest, so the last chunk is withheld unless the body is as `expected`.
+async fn body(
+    request: ApiRequest,
+    project: ProjectId,
+    slices: Vec<Slice>,
+    expected: Option<(Digest, u64)>,
+) -> Result<Body, ApiError> {
+    let (mut slices, rest) = (slices.into_iter(), request.rest.clone());
+    let Some(first) = slices.next().filter(|_| request.method != Method::HEAD) else { return Ok(Body::empty()) };
+    let (first, broken) =
+        (read_slice(&rest, project, first).await?, |error: ApiError| io::Error::other(error.0.detail));
+    let others = stream::iter(slices).then(move |slice| {
+        let rest = rest.clone();
+        async move { read_slice(&rest, project, slice).await.map_err(broken) }
+    });
+    let mut hasher = blake3::Hasher::new();
+    let mut verify = move |chunk: Bytes| match expected {
+        Some((digest, bytes)) if hasher.update(&chunk).count() == bytes && hasher.finalize() != digest.0 => {
+            Err(io::Error::other("checksum mismatch"))
+        }
+        _ => Ok(chunk),
+    };
+    Ok(Body::from_stream(
+        first
+            .chain(others.try_flatten())
+            .map(move |chunk| request.recheck_key().map_err(broken).and(chunk).and_then(&mut verify)),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_range_of_several_files_reads_the_right_bytes() {
+        let slices = [(1, 5, 3), (1, 8, 2), (2, 0, 4), (1, 10, 0), (1, 10, 1)].map(|(blob, offset, bytes)| Slice {
+            digest: Digest([blob; 32]),
+            offset,
+            bytes,
+        });
+        let places = |slices: &[Slice]| {
+            Vec::from_iter(slices.iter().flat_map(|slice| (0..slice.bytes).map(|at| (slice.digest, slice.offset + at))))
+        };
+        for (start, end) in (0..=10).flat_map(|start| (start..=10).map(move |end| (start, end))) {
+            assert_eq!(places(&reads(&slices, &(start..end))), places(&slices)[start as usize..end as usize]);
+        }
+        assert_eq!(reads(&slices, &(0..10)).len(), 3, "neighbours in a pack are one read");
+    }
+}

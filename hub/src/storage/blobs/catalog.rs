@@ -1,0 +1,84 @@
+//! Which blobs exist. Those of tasks are recorded in `jobs.redb`, and all others in the state.
+
+use crate::handle::Hub;
+use crate::handle::retired::RetiredJobs;
+use forge_event::{Digest, JobId, ProjectId};
+use forge_projections::{TaskBlob, World};
+use std::io;
+
+/// Whose blobs to look among.
+#[derive(Clone, Copy, Debug)]
+pub enum Owner {
+    Cluster,
+    Project(ProjectId),
+    /// What a job holds.
+    Job(ProjectId, JobId),
+    /// What a job's tasks may read: that, and what the tasks of its dependencies have written.
+    TasksOf(ProjectId, JobId),
+}
+
+impl Owner {
+    fn bytes_in_state(self, world: &World, digest: &Digest) -> Option<u64> {
+        let blobs = world.tenants.blobs();
+        match self {
+            Owner::Cluster => blobs.bytes_of(digest),
+            Owner::Job(project, job) | Owner::TasksOf(project, job) if !blobs.is_held_by(project, digest, job) => None,
+            Owner::Project(project) | Owner::Job(project, _) | Owner::TasksOf(project, _) => {
+                blobs.get(project, digest).map(|blob| blob.bytes)
+            }
+        }
+    }
+
+    fn has(self, world: &World, blob: &TaskBlob) -> bool {
+        let blobs = world.tenants.blobs().of_tasks();
+        match self {
+            _ if blob.recorded.0 > world.head.events => false,
+            Owner::Cluster => blobs.project(blob.job).is_some(),
+            Owner::Project(project) => blobs.project(blob.job) == Some(project),
+            Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
+            Owner::TasksOf(_, job) => {
+                let after = world.jobs.get(job).into_iter().flat_map(|job| &job.submitted.after);
+                let providers = after.filter(|dependency| dependency.folder.is_some()).map(|dependency| dependency.job);
+                providers.chain([job]).any(|holder| blobs.is_held_by(blob.job, holder))
+            }
+        }
+    }
+
+    /// Returns the size of a blob if this owner has it, as far as this node knows. It is at most one lookup on disk.
+    ///
+    /// # Errors
+    /// If `jobs.redb` cannot be read.
+    pub fn bytes_of(self, hub: &Hub, digest: &Digest) -> io::Result<Option<u64>> {
+        match hub.read(|world| (self.bytes_in_state(world, digest), world.tenants.blobs().of_tasks().is_empty())) {
+            (None, false) => Ok(hub
+                .retired()
+                .find_blob(digest, |blob| hub.read(|world| self.has(world, blob)))?
+                .map(|blob| blob.bytes)),
+            (found, _) => Ok(found),
+        }
+    }
+}
+
+/// Calls `visit` once with the digest and the size of every blob. Blocks.
+///
+/// Corrupt records are skipped, after which `retired` [is damaged](RetiredJobs::is_damaged).
+///
+/// # Errors
+/// The first error from `visit`, or if `jobs.redb` cannot be read.
+pub fn visit_all(
+    world: &World,
+    retired: &RetiredJobs,
+    mut visit: impl FnMut(Digest, u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let (blobs, mut previous) = (world.tenants.blobs(), None);
+    let mut once =
+        |(digest, bytes)| if previous.replace(digest) == Some(digest) { Ok(()) } else { visit(digest, bytes) };
+    blobs.from(Digest::default()).try_for_each(&mut once)?;
+    if blobs.of_tasks().is_empty() {
+        return Ok(());
+    }
+    retired.visit_blobs(|blob| {
+        let is_new = Owner::Cluster.has(world, &blob) && blobs.bytes_of(&blob.digest).is_none();
+        if is_new { once((blob.digest, blob.bytes)) } else { Ok(()) }
+    })
+}

@@ -1,0 +1,124 @@
+//! What is wrong with a blob directory: corrupt copies, lost blobs and a failing disk.
+
+use super::{BlobDir, hash_file, if_exists};
+use forge_event::Digest;
+use forge_log::is_shortage;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Bound;
+use std::path::PathBuf;
+use std::sync::{MutexGuard, PoisonError};
+
+/// Subdirectory for corrupt files, each named after its expected digest.
+const QUARANTINE: &str = "quarantine";
+
+/// What has gone wrong since repair last asked.
+#[derive(Debug, Default)]
+pub struct Incidents {
+    pub quarantined_count: u64,
+    /// The latest error of the disk.
+    pub failure: Option<String>,
+}
+
+impl BlobDir {
+    fn incidents(&self) -> MutexGuard<'_, Incidents> {
+        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn has_incidents(&self) -> bool {
+        !matches!(*self.incidents(), Incidents { quarantined_count: 0, failure: None })
+    }
+
+    pub fn take_incidents(&self) -> Incidents {
+        std::mem::take(&mut self.incidents())
+    }
+
+    /// Records that a file could not be written or read.
+    pub fn report_failure(&self, error: &io::Error) {
+        if !is_shortage(error) {
+            self.incidents().failure = Some(error.to_string());
+        }
+    }
+
+    /// Writes, syncs and reads a file.
+    ///
+    /// # Errors
+    /// If the disk cannot store blobs.
+    pub fn probe(&self) -> io::Result<()> {
+        let mut blob = self.create()?;
+        blob.file.write_all(b"probe")?;
+        if self.is_synced {
+            blob.file.sync_all()?;
+        }
+        fs::read(&blob.temp_file.0).map(drop)
+    }
+
+    /// Puts a quarantined copy back if it is intact after all, as it is after a passing read error. Returns whether it did.
+    pub fn acquit(&self, digest: &Digest) -> bool {
+        let path = self.quarantine_path(digest);
+        let hashed = File::open(&path).and_then(|file| hash_file(&file));
+        hashed.is_ok_and(|hasher| hasher.finish_blob().0 == *digest) && fs::rename(path, self.path(digest)).is_ok()
+    }
+
+    /// Returns the next few lost blobs.
+    pub fn lost_blobs(&self, after: Option<Digest>, count_max: usize) -> Vec<Digest> {
+        self.lost()
+            .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+            .take(count_max)
+            .copied()
+            .collect()
+    }
+
+    /// Forgets the lost blobs that have been deleted or have come back.
+    pub fn retain_lost(&self, is_still_lost: impl Fn(&Digest) -> bool) {
+        // Outside the lock, which readers of the state take.
+        for digest in self.lost_blobs(None, usize::MAX).iter().filter(|digest| !is_still_lost(digest)) {
+            self.lost().remove(digest);
+        }
+    }
+
+    pub(super) fn quarantine_path(&self, digest: &Digest) -> PathBuf {
+        self.root.join(QUARANTINE).join(digest.hex())
+    }
+
+    /// Moves a corrupt blob to quarantine, where it stays until an intact copy arrives or the log no longer references
+    /// it.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn quarantine(&self, digest: &Digest) -> io::Result<()> {
+        self.incidents().quarantined_count += 1;
+        fs::create_dir_all(self.root.join(QUARANTINE))?;
+        if_exists(fs::rename(self.path(digest), self.quarantine_path(digest))).map(drop)
+    }
+
+    /// Returns the quarantined blobs.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn damaged(&self) -> io::Result<Vec<Digest>> {
+        let files = if_exists(fs::read_dir(self.root.join(QUARANTINE)))?;
+        let names = files.into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
+        Ok(names.filter_map(|name| forge_event::digest::unhex::<32>(&name).map(Digest)).collect())
+    }
+
+    pub(super) fn lost(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Marks a blob as missing from every node. Returns `false` if it was already marked.
+    pub fn mark_lost(&self, digest: Digest) -> bool {
+        self.lost().insert(digest)
+    }
+
+    /// Returns whether a recorded blob is lost and must be uploaded again.
+    pub fn is_lost(&self, digest: &Digest) -> bool {
+        self.lost().contains(digest)
+    }
+
+    /// Returns the number of lost blobs.
+    pub fn lost_count(&self) -> usize {
+        self.lost().len()
+    }
+}

@@ -1,0 +1,172 @@
+//! Keeps a copy of every blob on this node, and its [`BlobHealth`] up to date.
+//!
+//! Each pass compares the disk with the log and fetches the difference. One starts as soon as the node has started, the
+//! voters have changed, or a read or a write has failed, and otherwise every few seconds.
+
+use super::transfer::blocking;
+use super::{BlobDir, BlobError, BlobStore, Owner, peers, visit_all};
+use crate::handle::retired::Condition;
+use crate::handle::{BlobHealth, Hub, settled_voters};
+use crate::telemetry::metrics::Metrics;
+use forge_event::Digest;
+use futures::StreamExt;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, error, info};
+
+/// The shortest pause between two routine passes, and between two passes of a node that is not healthy.
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A pause lasts at least this many times as long as the comparison before it, which bounds the load on a large store.
+const PAUSE_FACTOR: u32 = 20;
+/// How often a pause checks for a reason to end early.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of concurrent fetches.
+const FETCHES_MAX: usize = 8;
+/// Maximum number of missing blobs that one pass fetches, and of lost ones that it asks for again.
+const MISSING_MAX: usize = 100_000;
+const LOST_MAX: usize = 256;
+
+/// Repairs until it is dropped.
+pub(super) async fn run(store: &BlobStore, metrics: &Metrics) {
+    let (hub, Ok(dir)) = (&store.hub, store.dir()) else { return };
+    let mut repair = Repair { store, dir, lost_cursor: None };
+    loop {
+        // The voters are read first, so that the barrier covers every blob that was recorded under earlier ones.
+        let voters = settled_voters(&hub.log().status());
+        if voters.is_none() || hub.barrier().await.is_err() {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        let passed = repair.pass(BlobHealth { voters: voters.clone(), ..BlobHealth::default() }).await;
+        let pause = passed.inspect_err(|error| dir.report_failure(error)).unwrap_or(RETRY_PAUSE);
+        let incidents = dir.take_incidents();
+        metrics.blobs_damaged.inc_by(incidents.quarantined_count);
+        report(hub, incidents.failure);
+        let until = Instant::now() + if incidents.quarantined_count > 0 { RETRY_PAUSE } else { pause };
+        while Instant::now() < until && !dir.has_incidents() && settled_voters(&hub.log().status()) == voters {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn report(hub: &Hub, failure: Option<String>) {
+    match (&failure, hub.blob_health().error) {
+        (Some(error), None) => error!(error, "this node cannot store or read files; check its disk"),
+        (None, Some(_)) => info!("this node can store and read files again"),
+        _ => {}
+    }
+    hub.update_blob_health(|health| health.error = failure);
+}
+
+struct Repair<'a> {
+    store: &'a BlobStore,
+    dir: &'a Arc<BlobDir>,
+    /// Where the next pass goes on asking for lost blobs, which may have been uploaded again elsewhere.
+    lost_cursor: Option<Digest>,
+}
+
+impl Repair<'_> {
+    /// Makes one pass, and returns the pause before the next.
+    async fn pass(&mut self, mut found: BlobHealth) -> io::Result<Duration> {
+        let (store, hub, started) = (self.store, &self.store.hub, Instant::now());
+        let (before, shared, dir) = (hub.blob_health(), store.clone(), self.dir.clone());
+        let is_routine = before.is_synced() && before.voters == found.voters;
+        if let Some(bucket) = store.bucket().filter(|_| before.voters.is_none())
+            && let Err(error) = super::bucket_upkeep::upload_local_blobs(hub, self.dir, &bucket).await
+        {
+            tracing::warn!(%error, "failed to check that the object store has this node's files");
+            return Ok(PAUSE_MIN);
+        }
+        let (found, missing) = blocking(move || {
+            if !is_routine {
+                dir.probe()?;
+            }
+            dir.retain_lost(|digest| {
+                !matches!(Owner::Cluster.bytes_of(&shared.hub, digest), Ok(None))
+                    && !matches!(dir.bytes(digest), Ok(Some(_)))
+            });
+            let missing = if shared.bucket().is_some() {
+                Vec::new()
+            } else {
+                compare(&shared.hub, &dir, is_routine, &mut found)?
+            };
+            Ok((found, missing))
+        })
+        .await?;
+        let (pause, has_more) = (started.elapsed() * PAUSE_FACTOR, found.missing_count > missing.len() as u64);
+        let (blocked_count, lost_count) = (before.blocked_count.min(found.missing_count), self.dir.lost_count() as u64);
+        hub.update_blob_health(|health| {
+            *health = BlobHealth { blocked_count, lost_count, error: before.error, ..found }
+        });
+        let copied = self.fetch(missing).await;
+        if copied > 0 {
+            info!(blobs = copied, seconds = started.elapsed().as_secs(), "copied missing blobs from other nodes");
+        }
+        if store.bucket().is_none() {
+            self.ask_for_lost().await;
+        }
+        hub.update_blob_health(|health| health.lost_count = self.dir.lost_count() as u64);
+        Ok(match hub.blob_health().is_synced() {
+            true => pause.max(PAUSE_MIN),
+            false if has_more && copied > 0 => Duration::ZERO,
+            false => pause.max(RETRY_PAUSE),
+        })
+    }
+
+    /// Returns how many of the blobs were copied.
+    async fn fetch(&self, missing: Vec<(Digest, u64)>) -> u64 {
+        let fetches = missing.into_iter().map(|(digest, bytes)| async move { (bytes, self.store.fetch(digest).await) });
+        let (mut fetches, mut copied, mut blocked) =
+            (futures::stream::iter(fetches).buffer_unordered(FETCHES_MAX), 0, 0);
+        while let Some((bytes, fetched)) = fetches.next().await {
+            copied += u64::from(fetched.is_ok());
+            self.store.hub.update_blob_health(|health| match fetched {
+                Ok(_) | Err(BlobError::Missing { unreachable: 0, .. }) => {
+                    (health.missing_count, health.missing_bytes) =
+                        (health.missing_count - 1, health.missing_bytes - bytes);
+                    health.blocked_count = blocked;
+                }
+                Err(error) => {
+                    debug!(%error, "failed to fetch missing blob");
+                    blocked += 1;
+                    health.blocked_count = health.blocked_count.max(blocked);
+                }
+            });
+        }
+        copied
+    }
+
+    async fn ask_for_lost(&mut self) {
+        for digest in self.dir.lost_blobs(self.lost_cursor.take(), LOST_MAX) {
+            self.lost_cursor = Some(digest);
+            if self.store.fetch(digest).await.is_err_and(|error| error.is_transient()) {
+                return;
+            }
+        }
+    }
+}
+
+/// Counts the blobs into `health`, and returns up to [`MISSING_MAX`] of those that are missing.
+fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) -> io::Result<Vec<(Digest, u64)>> {
+    let mut missing = Vec::new();
+    visit_all(&hub.read(Clone::clone), hub.retired(), |digest, bytes| {
+        health.total_count += 1;
+        // A new blob already has its majority, so the node is healthy while the rest of its own copy arrives.
+        let is_arriving = is_routine && dir.is_busy(peers::OWNER, &digest);
+        let stored = dir.bytes(&digest)?;
+        if stored.is_some_and(|stored| stored != bytes) {
+            dir.quarantine(&digest)?;
+        }
+        if stored != Some(bytes) && !is_arriving && !dir.is_lost(&digest) {
+            (health.missing_count, health.missing_bytes) = (health.missing_count + 1, health.missing_bytes + bytes);
+            missing.extend((missing.len() < MISSING_MAX).then_some((digest, bytes)));
+        }
+        Ok(())
+    })?;
+    // The comparison has skipped the damaged records, which are about to be repaired.
+    health.voters.take_if(|_| matches!(hub.retired().condition(), Condition::Damaged(_)));
+    Ok(missing)
+}

@@ -1,0 +1,155 @@
+//! Scrubs `jobs.redb`, and replaces a damaged one with a copy from a peer or else with a replay of the log.
+
+use crate::blocking::{block_on, spawn_blocking};
+use crate::handle::Hub;
+use crate::handle::retired::{Condition, FILE, RetiredJobs};
+use bytes::Bytes;
+use forge_event::NodeId;
+use forge_log::Log;
+use forge_network::{Link, LinkKind, Transport};
+use std::io::{self, BufWriter, Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error, info, warn};
+
+/// The first frame of a blob link that asks for a dump. It is not a valid request for a blob.
+pub(super) const DUMP_REQUEST: &[u8] = b"jobs";
+const FRAME_BYTES: usize = 256 << 10;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
+/// The pause after a repair has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long a backup waits for a repair, before it goes on without the damaged records.
+const BACKUP_WAIT: Duration = Duration::from_secs(300);
+
+/// Runs until it is dropped.
+pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
+    let (retired, mut scrub_at) = (hub.retired(), Instant::now());
+    loop {
+        if Instant::now() >= scrub_at {
+            let (scrubbed, was_unrepaired) = (retired.clone(), matches!(retired.condition(), Condition::Unrepaired(_)));
+            match spawn_blocking(move || scrubbed.export_intact(&mut io::sink())).await {
+                // The damaged records have been deleted with their jobs.
+                Ok(Ok(())) if was_unrepaired => retired.set_condition(Condition::Intact),
+                Ok(Err(error)) if was_unrepaired => retired.set_condition(Condition::Damaged(error.to_string())),
+                _ => {}
+            }
+            scrub_at = Instant::now() + SCRUB_INTERVAL;
+        }
+        if let Condition::Damaged(damage) = retired.condition() {
+            warn!(damage, "repairing {FILE}");
+            if !copy_from_peer(retired, &**hub.log(), &*transport).await
+                && let Err(error) = replay(&hub).await
+            {
+                error!(damage, %error, "failed to repair {FILE}; delete the damaged jobs, or restore a backup");
+                retired.set_condition(Condition::Unrepaired(damage));
+                scrub_at = Instant::now() + RETRY_DELAY;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks every record, waits for any repair, and returns the damage that remains. Blocks.
+pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
+    // Any other error than damage recurs in the backup itself.
+    retired.export_intact(&mut io::sink()).err()?;
+    let deadline = Instant::now() + BACKUP_WAIT;
+    loop {
+        match retired.condition() {
+            Condition::Intact => return None,
+            Condition::Unrepaired(damage) => return Some(damage),
+            Condition::Damaged(damage) if Instant::now() >= deadline => {
+                retired.set_condition(Condition::Unrepaired(damage))
+            }
+            Condition::Damaged(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+async fn replay(hub: &Hub) -> io::Result<()> {
+    // After a restart, the state may still be behind the damaged database.
+    let _ = hub.barrier().await;
+    let (retired, new) = (hub.retired().clone(), hub.retired().create_replacement()?);
+    hub.committed().rebuild(&new, &**hub.log()).await?;
+    spawn_blocking(move || retired.replace(&new)).await?
+}
+
+/// Replaces the database with that of the first peer that has an intact one. Returns whether there was one.
+pub async fn copy_from_peer(retired: &RetiredJobs, log: &dyn Log, transport: &dyn Transport) -> bool {
+    let status = log.status();
+    let peers: Vec<NodeId> =
+        status.members.iter().map(|member| member.node).filter(|node| *node != status.node).collect();
+    for peer in peers {
+        match copy_from(retired.clone(), peer, transport).await {
+            Ok(()) => {
+                info!(from = %peer, "repaired {FILE}");
+                return true;
+            }
+            Err(error) => debug!(from = %peer, %error, "failed to copy {FILE}"),
+        }
+    }
+    false
+}
+
+async fn copy_from(retired: RetiredJobs, peer: NodeId, transport: &dyn Transport) -> io::Result<()> {
+    let mut link = BlockingLink::new(timeout(OPEN_TIMEOUT, transport.open(peer, LinkKind::Blob)).await??);
+    spawn_blocking(move || {
+        let new = retired.create_replacement()?;
+        link.write_all(DUMP_REQUEST)?;
+        new.import(&mut link)?;
+        retired.replace(&new)
+    })
+    .await?
+}
+
+/// Answers a [`DUMP_REQUEST`].
+pub(super) async fn send_dump(hub: &Hub, link: Link) -> io::Result<()> {
+    // Without a leader, this node is usually up to date all the same. The peer checks that.
+    let _ = hub.barrier().await;
+    let (retired, mut out) = (hub.retired().clone(), BufWriter::with_capacity(FRAME_BYTES, BlockingLink::new(link)));
+    spawn_blocking(move || {
+        retired.export_intact(&mut out)?;
+        // The peer closes the link once it has received everything.
+        io::copy(&mut out.into_inner()?, &mut io::sink()).map(drop)
+    })
+    .await?
+}
+
+/// A link as a stream of bytes, for a blocking thread.
+struct BlockingLink {
+    link: Link,
+    runtime: Handle,
+    unread: Bytes,
+}
+
+impl BlockingLink {
+    fn new(link: Link) -> BlockingLink {
+        BlockingLink { link, runtime: Handle::current(), unread: Bytes::new() }
+    }
+}
+
+impl Read for BlockingLink {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() {
+            self.unread = block_on(&self.runtime, timeout(FRAME_TIMEOUT, self.link.recv()))??.unwrap_or_default();
+        }
+        self.unread.split_to(buffer.len().min(self.unread.len())).as_ref().read(buffer)
+    }
+}
+
+impl Write for BlockingLink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let frame = &bytes[..bytes.len().min(FRAME_BYTES)];
+        block_on(&self.runtime, timeout(FRAME_TIMEOUT, self.link.send(Bytes::copy_from_slice(frame))))??;
+        Ok(frame.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

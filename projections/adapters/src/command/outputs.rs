@@ -1,0 +1,79 @@
+//! The tree of a task's outputs, as its result refers to it.
+
+use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
+use crate::encoding;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, Slice, TreeEntry};
+use serde::{Deserialize, Serialize};
+
+const OUTPUTS: MemoryCause = MemoryCause { pointer: "/spec/outputs", fix: "write fewer output files" };
+
+/// The entries of a tree, sorted by path.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outputs {
+    /// In the result itself, which saves a small task an upload.
+    Inline(#[serde(deserialize_with = "encoding::at_most::<_, _, { Outputs::INLINE_MAX }>")] Vec<TreeEntry>),
+    /// Encoded one after another, in a blob of their own.
+    Stored { tree: Slice, count: u32 },
+}
+
+impl Default for Outputs {
+    fn default() -> Outputs {
+        Outputs::Inline(Vec::new())
+    }
+}
+
+impl Outputs {
+    /// Maximum number of inline entries. Even with the longest paths, they keep a result within 64 KiB.
+    pub const INLINE_MAX: usize = 24;
+
+    /// Returns the outputs with these entries, and the blob that has to be uploaded for them, if any.
+    pub fn of(entries: Vec<TreeEntry>) -> (Outputs, Option<Vec<u8>>) {
+        if entries.len() <= Outputs::INLINE_MAX {
+            return (Outputs::Inline(entries), None);
+        }
+        let blob: Vec<u8> = entries.iter().flat_map(encoding::encode).collect();
+        let tree = Slice { digest: Digest::of(&blob), offset: 0, bytes: blob.len() as u64 };
+        (Outputs::Stored { tree, count: entries.len() as u32 }, Some(blob))
+    }
+
+    pub fn count(&self) -> usize {
+        match self {
+            Outputs::Inline(entries) => entries.len(),
+            Outputs::Stored { count, .. } => *count as usize,
+        }
+    }
+
+    /// Returns the slices that the result itself names.
+    pub(super) fn slices(&self) -> impl Iterator<Item = &Slice> {
+        let (entries, tree) = match self {
+            Outputs::Inline(entries) => (&entries[..], None),
+            Outputs::Stored { tree, .. } => (&[][..], Some(tree)),
+        };
+        entries.iter().filter_map(TreeEntry::stored).chain(tree)
+    }
+
+    /// Returns the entries.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `bad-tree`.
+    pub fn load(self, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
+        let (digest, count) = match self {
+            Outputs::Inline(entries) => return Ok(entries),
+            Outputs::Stored { tree, count } => (tree.digest, count),
+        };
+        let entry_bytes = 2 * u64::from(count) * size_of::<TreeEntry>() as u64;
+        blobs.reserve(TREE_FACTOR * blobs.bytes(&digest)?.min(TREE_BYTES_MAX) + entry_bytes, OUTPUTS)?;
+        let blob = blobs.whole(&digest, TREE_BYTES_MAX)?;
+        let mut rest = &blob[..];
+        let next = |_| {
+            let (entry, after) = postcard::take_from_bytes(rest).ok()?;
+            rest = after;
+            Some(entry)
+        };
+        let entries: Option<Vec<TreeEntry>> = (0..count).map(next).collect();
+        let invalid = || Fault::new("bad-tree", alloc::format!("blob {digest} is not a tree of {count} outputs"));
+        entries.filter(|_| rest.is_empty()).ok_or_else(invalid)
+    }
+}

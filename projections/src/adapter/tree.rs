@@ -1,0 +1,72 @@
+//! File trees: the inputs and the outputs of tasks, and the files that one job passes on to another.
+//!
+//! The model is that of Bazel's remote execution API (`Directory` in `remote_execution.proto`), flattened into a list that is
+//! sorted by path. Folders follow from the paths, so only empty ones have an entry.
+
+use alloc::string::String;
+use forge_event::Digest;
+use serde::{Deserialize, Serialize};
+
+/// A part of a blob. An empty slice refers to no blob, whatever its digest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Slice {
+    pub digest: Digest,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+/// A file, an empty folder or a symbolic link.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TreeEntry {
+    /// Relative to the root, with `/` between its components.
+    pub path: String,
+    pub kind: EntryKind,
+    /// A file's modification time in nanoseconds since 1970, if it is known. It is not part of any content digest.
+    pub mtime_ns: Option<i64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum EntryKind {
+    File {
+        /// The digest of the file's own contents.
+        digest: Digest,
+        is_executable: bool,
+        /// Where the contents are stored. Small files share a blob.
+        stored: Slice,
+    },
+    Folder,
+    Link {
+        /// Relative to the link's folder, and inside the tree.
+        target: String,
+    },
+}
+
+impl TreeEntry {
+    /// Returns a file that is a whole blob.
+    pub fn of_blob(path: String, digest: Digest, bytes: u64) -> TreeEntry {
+        let kind = EntryKind::File { digest, is_executable: false, stored: Slice { digest, offset: 0, bytes } };
+        TreeEntry { path, kind, mtime_ns: None }
+    }
+
+    /// Converts a time as `stat` reports it. Returns `None` outside the years 1678 to 2261.
+    pub fn mtime_ns_of(seconds: i64, nanoseconds: i64) -> Option<i64> {
+        seconds.checked_mul(1_000_000_000)?.checked_add(nanoseconds)
+    }
+
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Returns where the contents are, if this is a file that has any.
+    pub fn stored(&self) -> Option<&Slice> {
+        match &self.kind {
+            EntryKind::File { stored, .. } if stored.bytes > 0 => Some(stored),
+            _ => None,
+        }
+    }
+
+    /// Returns the size of a file, and 0 for anything else.
+    pub fn bytes(&self) -> u64 {
+        self.stored().map_or(0, |stored| stored.bytes)
+    }
+}

@@ -1,0 +1,74 @@
+//! The totals of the blobs that tasks have uploaded: their logs, output files and values.
+//!
+//! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and the
+//! retries that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
+
+use super::BlobUsage;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::vec::Vec;
+use forge_event::{JobId, ProjectId};
+use serde::{Deserialize, Serialize};
+
+/// A *source* is a job whose tasks have uploaded blobs. Its *holders* are itself and the jobs that reuse it.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct TaskBlobs {
+    totals: CowMap<JobId, (ProjectId, BlobUsage)>,
+    /// Each holder with its sources.
+    sources: CowMap<(JobId, JobId), ()>,
+    /// Each source with its holders.
+    holders: CowMap<(JobId, JobId), ()>,
+}
+
+impl_root!(TaskBlobs { totals, sources, holders });
+
+impl TaskBlobs {
+    pub fn is_empty(&self) -> bool {
+        self.totals.is_empty()
+    }
+
+    /// Returns the project of a source, or `None` if its blobs have been deleted.
+    pub fn project(&self, source: JobId) -> Option<ProjectId> {
+        self.totals.get(&source).map(|(project, _)| *project)
+    }
+
+    pub fn is_held_by(&self, source: JobId, job: JobId) -> bool {
+        self.holders.contains(&(source, job))
+    }
+
+    pub fn holders(&self, source: JobId) -> impl Iterator<Item = JobId> {
+        self.holders.of(source).map(|(job, ())| *job)
+    }
+
+    pub(super) fn add(&mut self, project: ProjectId, job: JobId, bytes: u64) {
+        self.totals.get_or_insert_with(job, || (project, BlobUsage::default())).1.add(bytes);
+        self.hold(job, job);
+    }
+
+    /// Has `job` hold all that `from` holds.
+    pub(super) fn share(&mut self, from: JobId, job: JobId) {
+        self.sources_of(from).into_iter().for_each(|source| self.hold(source, job));
+    }
+
+    /// Releases all that a job holds, and returns the totals of the sources that no other job holds.
+    pub(super) fn release(&mut self, job: JobId) -> Vec<BlobUsage> {
+        let mut freed = Vec::new();
+        for source in self.sources_of(job) {
+            self.sources.remove(&(job, source));
+            self.holders.remove(&(source, job));
+            if self.holders(source).next().is_none() {
+                freed.extend(self.totals.remove(&source).map(|(_, usage)| usage));
+            }
+        }
+        freed
+    }
+
+    fn sources_of(&self, job: JobId) -> Vec<JobId> {
+        self.sources.of(job).map(|(source, ())| *source).collect()
+    }
+
+    fn hold(&mut self, source: JobId, job: JobId) {
+        self.sources.insert((job, source), ());
+        self.holders.insert((source, job), ());
+    }
+}

@@ -1,0 +1,201 @@
+//! Replaces nodes, loses disks and flips bits while files are being uploaded.
+//!
+//! The operator here is impatient and takes the cluster at its word: each fault comes as soon as the leader says that it is
+//! tolerated, and a removed node's disk is wiped as soon as it has left.
+
+use crate::blobs::{self, Access};
+use crate::invariants::Observation;
+use crate::network::{LinkConditions, Network};
+use crate::node::Cluster;
+use crate::oracle::Oracle;
+use crate::plan::Plan;
+use crate::rng::SimRng;
+use crate::trace::{Kind, Trace};
+use crate::{lock, setup};
+use bytes::Bytes;
+use forge_event::{Digest, NodeId, NodeRemoved};
+use forge_log::{Log, Status};
+use forge_protocol::blocks::BLOCK_BYTES;
+use futures::TryStreamExt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const NODES_MAX: u64 = 24;
+const STEPS: u64 = 8;
+/// So many files exist from the start, which makes a repair take longer than catching up with the log.
+const FIRST_FILES: u64 = 120;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RUN_TIMEOUT: Duration = Duration::from_secs(900);
+
+struct Run<'a> {
+    cluster: Cluster,
+    oracle: &'a Oracle,
+    trace: &'a Trace,
+    rng: SimRng,
+    members: Vec<u64>,
+    admitted: u64,
+    acknowledged: Arc<Mutex<Vec<Bytes>>>,
+}
+
+pub async fn run(plan: &Plan, network: Network, oracle: &Oracle, trace: &Trace) {
+    network.set_conditions(LinkConditions { delay_ms: (5, 25), ..plan.conditions });
+    let cluster = Cluster::with_nodes(NODES_MAX, plan, network, oracle.clone(), trace.clone());
+    assert!(cluster.start(1).await, "a node starts on an empty disk");
+    setup::bootstrap(&cluster, plan.seed).await.expect("bootstrapping succeeds");
+    let (rng, acknowledged) = (SimRng::of(plan.seed, "durability"), Arc::default());
+    let uploads = tokio::spawn(upload(cluster.clone(), SimRng::of(plan.seed, "uploads"), Arc::clone(&acknowledged)));
+    let mut run = Run { cluster, oracle, trace, rng, members: vec![1], admitted: 1, acknowledged };
+    if timeout(RUN_TIMEOUT, run.operate()).await.is_err() {
+        oracle.observe(&Observation::Stuck {
+            what: format!("nodes {:?} did not recover: {:?}", run.members, run.status()),
+        });
+    }
+    uploads.abort();
+    (1..=NODES_MAX).for_each(|node| run.cluster.crash(node));
+    sleep(Duration::from_secs(6)).await;
+}
+
+async fn upload(cluster: Cluster, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<Bytes>>>) {
+    for count in 0.. {
+        let bytes_max = if rng.chance(30) { 3 * BLOCK_BYTES } else { 200 };
+        let mut contents = vec![0; rng.between(16, bytes_max) as usize];
+        rng.fill(&mut contents);
+        let running = Vec::from_iter((1..=NODES_MAX).filter_map(|node| cluster.hub(node).zip(cluster.blobs(node))));
+        let (((hub, died), store), contents) = (rng.pick(&running).clone(), Bytes::from(contents));
+        if died.run_until_cancelled(blobs::put(hub, store, Access::Key, contents.clone())).await == Some(Ok(())) {
+            lock(&acknowledged).push(contents);
+        }
+        sleep(rng.ms(1, if count < FIRST_FILES { 2 } else { 600 })).await;
+    }
+}
+
+impl Run<'_> {
+    async fn operate(&mut self) {
+        while (lock(&self.acknowledged).len() as u64) < FIRST_FILES {
+            sleep(POLL_INTERVAL).await;
+        }
+        // A single node moves to another machine, and then the cluster grows.
+        self.add().await;
+        self.retire(1).await;
+        for _ in 0..*self.rng.pick(&[2, 2, 3, 4]) {
+            self.add().await;
+        }
+        for _ in 0..STEPS {
+            self.step().await;
+        }
+        self.tolerance().await;
+        let node = *self.rng.pick(&self.members);
+        self.read_all(node).await;
+    }
+
+    async fn step(&mut self) {
+        let (tolerance, first) = (self.tolerance().await, self.rng.below(self.members.len() as u64));
+        let victims =
+            Vec::from_iter(self.members.iter().copied().cycle().skip(first as usize).take(tolerance as usize));
+        let fault = *self.rng.pick(&[
+            "node replaced",
+            "node destroyed",
+            "blob disk lost",
+            "blob disk lost",
+            "bit rot",
+            "crash",
+        ]);
+        self.trace.note_text(Kind::Fault, || format!("{fault}: {victims:?}"));
+        self.trace.count_fault(fault);
+        for &node in &victims {
+            match fault {
+                "node destroyed" | "blob disk lost" => self.cluster.lose_blobs(node),
+                "bit rot" => {
+                    self.cluster.blob_files(node).iter().step_by(5).for_each(|digest| self.cluster.rot(node, digest))
+                }
+                "crash" => self.cluster.crash(node),
+                _ => {}
+            }
+        }
+        sleep(self.rng.ms(0, 3_000)).await;
+        for node in victims {
+            match fault {
+                "node replaced" | "node destroyed" => {
+                    self.add().await;
+                    self.retire(node).await;
+                }
+                // The cluster cannot count a failure that nothing has revealed yet.
+                "bit rot" => self.read_all(node).await,
+                _ => drop(self.cluster.start(node).await),
+            }
+        }
+    }
+
+    fn status(&self) -> Option<Status> {
+        Some(self.cluster.log(self.cluster.leader()?)?.status())
+    }
+
+    /// Waits until the leader reports a failure tolerance, as `GET /v1/cluster` computes it, and returns it.
+    async fn tolerance(&self) -> u64 {
+        loop {
+            if let Some(peers) = self.cluster.leader().and_then(|leader| self.cluster.peers(leader)) {
+                peers.refresh().await;
+                let quorum =
+                    peers.member_statuses().zip(self.status()).map(|(seen, status)| peers.quorum(&seen, &status));
+                if let Some(tolerance @ 1..) = quorum.map(|quorum| quorum.failure_tolerance) {
+                    return tolerance;
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn is_member(&self, node: u64) -> bool {
+        self.oracle.read(|world| world.cluster.members().any(|(id, _)| id.0 == node))
+    }
+
+    async fn add(&mut self) {
+        self.admitted += 1;
+        while setup::admit(&self.cluster, self.admitted).await.is_err() && !self.is_member(self.admitted) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.members.push(self.admitted);
+        self.cluster.start(self.admitted).await;
+    }
+
+    /// Removes a node without the checks of the REST API, and wipes it once it has left the Raft group.
+    async fn retire(&mut self, node: u64) {
+        while self.is_member(node) {
+            let _ =
+                setup::admin(&self.cluster, &format!("remove {node}"), NodeRemoved { node: NodeId(node) }.into()).await;
+            sleep(POLL_INTERVAL).await;
+        }
+        while self.status().is_none_or(|status| status.members.iter().any(|member| member.node.0 == node)) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.cluster.lose_blobs(node);
+        self.members.retain(|member| *member != node);
+    }
+
+    /// Reads every acknowledged file from one node, in two ranges.
+    async fn read_all(&mut self, node: u64) {
+        let (files, store) = (lock(&self.acknowledged).clone(), self.cluster.blobs(node).expect("the node is running"));
+        for file in files {
+            let (digest, bytes) = (Digest::of(&file), file.len() as u64);
+            let cut = self.rng.between(1, bytes - 1);
+            for (first, last) in [(cut, bytes - 1), (0, cut - 1)] {
+                let read = loop {
+                    match store.read(digest, Some((first, last)), bytes).await {
+                        Ok(parts) => {
+                            if let Ok(parts) = parts.try_collect::<Vec<_>>().await {
+                                break Ok(parts.concat());
+                            }
+                        }
+                        Err(error) if !error.is_transient() => break Err(error),
+                        Err(_) => {}
+                    }
+                    sleep(POLL_INTERVAL).await;
+                };
+                let (expected, read) =
+                    (&file[first as usize..=last as usize], read.as_deref().map_err(ToString::to_string));
+                self.oracle.observe(&Observation::FileRead { node, digest, expected, read });
+            }
+        }
+    }
+}

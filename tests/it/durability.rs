@@ -1,0 +1,162 @@
+//! Files survive the replacement of nodes and damage to their disks, and a loss is reported as one.
+
+use forge_event::Digest;
+use forge_tests::*;
+use futures::StreamExt;
+use reqwest::Method;
+use serde_json::{Value, json};
+use std::fs;
+
+fn contents(number: usize, bytes: usize) -> Vec<u8> {
+    Digest::of(&number.to_le_bytes()).0.repeat(bytes / 32)
+}
+
+async fn upload(client: &Client, contents: Vec<u8>) -> String {
+    let digest = Digest::of(&contents).to_string();
+    put_blob(client, &digest, contents).await;
+    format!("/v1/blobs/{digest}")
+}
+
+async fn status(client: &Client, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    until(what, async || Some(client.get("/v1/cluster").await.json()).filter(&holds)).await
+}
+
+async fn tolerates_one(client: &Client) {
+    status(client, "a failure is tolerated", |cluster| cluster["quorum"]["failure_tolerance"] == 1).await;
+}
+
+fn command(script: &str, tasks: u64) -> Value {
+    let spec = json!({"argv": ["sh", "-c", script], "each": [{"name": "n", "from": 1, "to": tasks}], "optional_outputs": ["out"]});
+    json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}})
+}
+
+/// Flips a bit wherever a file below `path` contains `marker`. Returns the number of places.
+fn rot(path: impl AsRef<std::path::Path>, marker: &[u8]) -> usize {
+    if let Ok(entries) = fs::read_dir(&path) {
+        return entries
+            .flatten()
+            .filter(|entry| entry.file_name() != "incoming")
+            .map(|entry| rot(entry.path(), marker))
+            .sum();
+    }
+    let mut bytes = fs::read(&path).expect("a readable file");
+    let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(marker)));
+    places.iter().for_each(|at| bytes[*at] ^= 1);
+    if !places.is_empty() {
+        fs::write(path, bytes).expect("a writable file");
+    }
+    places.len()
+}
+
+async fn remove(client: &Client, node: &str) {
+    let path = format!("/v1/cluster/members/{node}");
+    until("the removal is accepted", async || (client.delete(&path).await.json()["removed"] == true).then_some(()))
+        .await;
+}
+
+#[tokio::test]
+async fn only_node_hands_over_its_files_before_it_exits() {
+    let mut cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let paths: Vec<String> =
+        futures::stream::iter(0..50).then(|n| upload(&client, contents(n, 300_000))).collect().await;
+    let next = cluster.add_node().await;
+    // Even without the check before the removal.
+    client.delete("/v1/cluster/members/n1?force_i_understand=true").await.is(200);
+    cluster.wait_for_exit("n1").await;
+    for (n, path) in paths.iter().enumerate() {
+        assert!(cluster.client_of(&next).get(path).await.is(200).bytes == contents(n, 300_000));
+    }
+}
+
+#[tokio::test]
+async fn all_nodes_are_replaced_in_turn_while_jobs_run() {
+    let (count, tasks) = if is_full() { (10_000, 600) } else { (60, 40) };
+    let mut cluster = LocalCluster::start_three().await;
+    cluster.start_command_agents(1, 2).await;
+    let client = cluster.client();
+    let paths: Vec<String> =
+        futures::stream::iter(0..count).map(|n| upload(&client, contents(n, 200_000))).buffered(8).collect().await;
+    let job = Job::submit(&client, command("sleep 0.5; echo {task} > out", tasks)).await;
+    for old in cluster.running_nodes() {
+        tolerates_one(&cluster.client()).await;
+        cluster.destroy_node(&old).await;
+        cluster.leader().await;
+        remove(&cluster.client(), &old).await;
+        cluster.add_node().await;
+    }
+    let client = cluster.client();
+    tolerates_one(&client).await;
+    for (n, path) in paths.iter().enumerate() {
+        assert!(client.get(path).await.is(200).bytes == contents(n, 200_000), "file {n}");
+    }
+    assert_eq!(job.finished(&client).await["state"], "succeeded");
+    for task in 0..tasks {
+        assert_eq!(
+            client.get(&format!("/v1/jobs/{}/tasks/{task}/files/out", job.id)).await.is(200).bytes,
+            format!("{task}\n")
+        );
+    }
+}
+
+#[tokio::test]
+async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
+    let mut cluster = LocalCluster::start_three().await;
+    cluster.start_command_agents(1, 1).await;
+    let client = cluster.client_of("n1");
+    let script = r#"seq 120000 > out; echo dose=$((999 + 1)) >> out; echo '{"total": '$((999 + 1))}"#;
+    let job = Job::submit(&client, command(script, 1)).await;
+    job.result(&client).await;
+    let task = format!("/v1/jobs/{}/tasks/0", job.id);
+    let (file, blobs) =
+        (format!("{task}/files/out"), ["n1", "n2", "n3"].map(|node| format!("{}/blobs", cluster.data_dir(node))));
+    let whole = client.get(&file).await.is(200).bytes.clone();
+    for (range, first) in [("bytes=0-", 0), ("bytes=700000-", 700_000)] {
+        assert_eq!(rot(&blobs[0], b"dose=1000"), 1);
+        assert!(client.send(Method::GET, &file, &[("range", range)], None).await.is(206).bytes == whole[first..]);
+    }
+    assert_eq!(rot(&blobs[0], b"total\": 1000"), 1);
+    assert_eq!(client.get(&format!("{task}/log")).await.is(200).text("data"), "{\"total\": 1000}\n");
+
+    cluster.drain_node("n2").await;
+    assert!(rot(format!("{}/jobs.redb", cluster.data_dir("n2")), b"total\": 1000") > 0);
+    cluster.start_node("n2").await;
+    let total = until("the row is repaired", async || {
+        cluster.client_of("n2").get(&task).await.json()["fields"]["total"].as_u64()
+    });
+    assert_eq!(total.await, 1000);
+
+    tolerates_one(&client).await;
+    assert_eq!(blobs.map(|folder| rot(folder, b"total\": 1000")), [1; 3]);
+    assert_eq!(client.get(&file).await.is(404).problem(), "blob-lost");
+    assert_eq!(client.get("/v1/cluster").await.json()["damage"]["lost"][0]["jobs"], json!([job.id]));
+    client.delete(&format!("/v1/jobs/{}", job.id)).await.is(204);
+    status(&client, "the loss no longer matters", |cluster| cluster["damage"].is_null()).await;
+}
+
+#[tokio::test]
+async fn failing_node_says_so_and_an_isolated_one_serves_nothing() {
+    let mut cluster = LocalCluster::start_three().await;
+    let (client, incoming) = (cluster.client_of("n1"), format!("{}/blobs/incoming", cluster.data_dir("n3")));
+    tolerates_one(&client).await;
+    until("the disk is broken", async || fs::remove_dir(&incoming).and_then(|()| fs::write(&incoming, "")).ok()).await;
+    let path = upload(&client, contents(0, 64)).await;
+    let degraded = status(&client, "n3 is degraded", |cluster| cluster["members"][2]["state"] == "degraded").await;
+    assert!(
+        degraded["quorum"]["failure_tolerance"] == 0 && degraded["members"][2]["files"]["error"].is_string(),
+        "{degraded}"
+    );
+    assert_eq!(client.delete("/v1/cluster/members/n2").await.is(409).problem(), "quorum-at-risk");
+    fs::remove_file(&incoming).expect("mend the disk");
+    tolerates_one(&client).await;
+
+    let (isolated, digest) = (cluster.client_of("n3"), path.trim_start_matches("/v1/blobs/"));
+    let signed = isolated.post("/v1/blobs/sign", json!({"op": "get", "digest": digest})).await.is(200).text("url");
+    let signed = &signed[signed.find("/v1/").expect("a path")..];
+    isolated.get(signed).await.is(200);
+    cluster.kill_node("n1").await;
+    cluster.kill_node("n2").await;
+    for path in [&*path, signed] {
+        isolated.get(path).await.is(503);
+    }
+}
