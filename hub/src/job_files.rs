@@ -1,7 +1,7 @@
 //! The output files of a job that has succeeded, under the paths by which later jobs refer to them.
 
 use crate::handle::Hub;
-use forge_adapters::command::{TaskResult, Tasks};
+use forge_adapters::command::{TaskList, TaskResult};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
 use forge_event::JobId;
@@ -65,11 +65,7 @@ impl SucceededJob {
         let submitted = &self.job.submitted;
         let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
         if self.job.tasks.is_some() {
-            let tasks = self
-                .job
-                .stages
-                .first()
-                .and_then(|stage| forge_adapters::tasks_of(&submitted.kind, &submitted.spec, &stage.plan_body));
+            let tasks = forge_adapters::tasks_of(&self.job);
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
         }
         let document = document(self.job.result.as_ref().ok_or_else(malformed)?, blobs)?;
@@ -85,11 +81,11 @@ impl SucceededJob {
     fn visit_outputs_of_tasks<E: From<Fault>>(
         &self,
         hub: &Hub,
-        tasks: &Tasks,
+        tasks: &TaskList,
         blobs: &dyn Blobs,
         visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        if tasks.spec().all_outputs().next().is_none() {
+        if !tasks.has_outputs() {
             return Ok(());
         }
         let mut visit_row = |task, result: &[u8]| -> Result<(), E> {

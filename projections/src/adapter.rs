@@ -5,19 +5,23 @@
 
 mod costs;
 mod fault;
+mod needs;
 mod policy;
+mod reducer;
+mod tasks;
 mod tree;
 
 pub use costs::ShardCosts;
 pub use fault::Fault;
-pub use policy::{ExecutionPolicy, Reproducibility, TaskOutcome, TaskPolicy, TaskVerdict};
+pub use needs::{Column, TaskNeeds};
+pub use policy::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
+pub use reducer::{Accumulator, Estimate, Reducer};
+pub use tasks::{TaskAdapter, TaskOutcome, TaskVerdict};
 pub use tree::{EntryKind, Slice, TreeEntry};
 
-use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
-use core::ops::Range;
 use forge_event::{Digest, Resources, ShardIndex};
 
 /// A problem with one field of a spec.
@@ -251,25 +255,6 @@ pub trait Adapter: Sync + Send + Debug {
     /// The job fails with this fault.
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault>;
 
-    /// Returns whether a job can read the output files of its dependencies.
-    fn accepts_files(&self) -> bool {
-        false
-    }
-
-    /// Like [`Adapter::plan`], for the first stage of a job whose dependencies provide `files`. The job holds their blobs.
-    ///
-    /// # Errors
-    /// The job fails with this fault.
-    fn plan_with_files(
-        &self,
-        spec: &[u8],
-        hints: PlanHints,
-        _files: &[TreeEntry],
-        blobs: &dyn Blobs,
-    ) -> Result<Plan, Fault> {
-        self.plan(&JobProgress::new(spec), hints, blobs)
-    }
-
     /// Estimates how long a typical shard takes on one core. Must not panic.
     fn shard_cost_ns(&self, _spec: &[u8], _plan: &Plan) -> u64 {
         1_000_000
@@ -288,11 +273,6 @@ pub trait Adapter: Sync + Send + Debug {
         Resources::one_core(0)
     }
 
-    /// Returns the memory requirement of a job whose client states none, or 0 if [`Adapter::shard_resources`] suffices.
-    fn default_memory_bytes(&self, _spec: &[u8]) -> u64 {
-        0
-    }
-
     /// Describes a job for users, given its spec and the plans of its stages so far.
     fn metadata(&self, _spec: &[u8], _plans: &[&[u8]]) -> Metadata {
         Metadata::new()
@@ -300,17 +280,6 @@ pub trait Adapter: Sync + Send + Debug {
 
     /// Returns the input for the agent's executor. Here and below, `shard` counts from 0 within its stage.
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8>;
-
-    /// Returns a shard's number of cells if it can be resumed after any of them, or `None` if it has to run as a whole.
-    /// Folding the results of its parts in order must produce the same document as folding the result of the whole.
-    fn resumable_cells(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Option<u64> {
-        None
-    }
-
-    /// Returns a plan whose shard 0 is the given range of a shard's [`Adapter::resumable_cells`].
-    fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, _cells: Range<u64>) -> Vec<u8> {
-        plan.to_vec()
-    }
 
     /// Returns whether a failure with this code is the input's fault, so that it would recur on every agent. The job
     /// fails after the second such attempt. A task fails alone instead, once other agents have failed it too.
@@ -323,20 +292,19 @@ pub trait Adapter: Sync + Send + Debug {
         DEFAULT_ADVICE
     }
 
-    /// Returns the expected number of stages, given the plan of the first. It is used only to show progress.
-    fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
-        1
-    }
-
     /// Returns how the shards of a job with this [`CheckedSpec::spec`] may be run.
     fn policy(&self, _spec: &[u8]) -> ExecutionPolicy {
         ExecutionPolicy::PURE
     }
 
-    /// Returns how a task ended, if the policy has [`ExecutionPolicy::tasks`]. The result has passed
-    /// [`Adapter::check_result`].
-    fn task_outcome(&self, _result: &[u8]) -> TaskOutcome {
-        TaskOutcome::default()
+    /// Returns what combines the results of the shards into one. Each kind has either that or [`Adapter::tasks`].
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        None
+    }
+
+    /// Returns what turns the results into rows, if each shard is a task.
+    fn tasks(&self) -> Option<&dyn TaskAdapter> {
+        None
     }
 
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.
@@ -373,94 +341,6 @@ pub trait Adapter: Sync + Send + Debug {
     ) -> Result<u32, Fault> {
         Ok(0)
     }
-
-    /// Builds the result document once all stages are complete. This may be slow and may store blobs.
-    ///
-    /// # Errors
-    /// The job fails with this fault.
-    fn reduce(&self, past: &JobProgress<'_>, _blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
-        let document = past.stages.last().and_then(|stage| stage.accumulator.finish());
-        document.ok_or_else(|| Fault::new("no-document", "the accumulator alone does not determine a result document"))
-    }
-
-    /// Returns an upper bound on the size of a stage's accumulator. It counts against the project's quota while the job
-    /// is open.
-    fn accumulator_bytes_max(&self, spec: &[u8], _plan: &Plan) -> u64 {
-        self.accumulator_bytes_expected(spec)
-    }
-
-    /// Returns the same bound for the first stage, from the spec alone. A job that would not fit is rejected at
-    /// submission.
-    fn accumulator_bytes_expected(&self, _spec: &[u8]) -> u64 {
-        64 * 1024
-    }
-
-    /// Returns whether a stage's partitions together take about as much memory as a single accumulator with all
-    /// results.
-    fn accumulators_are_small(&self) -> bool {
-        false
-    }
-
-    /// Returns an empty accumulator for a stage.
-    fn new_accumulator(&self, spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator>;
-
-    /// Decodes the output of [`Accumulator::encode`], or returns `None` if it is invalid.
-    fn decode_accumulator(&self, spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>>;
-}
-
-/// The running aggregate of a stage's results.
-///
-/// Invariant: the same results in any order produce the same [`Accumulator::encode`] on every machine. So use only
-/// integers, or + − × ÷ √ in a fixed order.
-pub trait Accumulator: Sync + Send + Debug {
-    /// Adds the result of a shard.
-    ///
-    /// # Panics
-    /// If the result did not pass [`Adapter::check_result`].
-    fn fold(&mut self, shard: ShardIndex, result: &[u8]);
-
-    /// Adds the same result for several shards. Must be equivalent to calling [`Accumulator::fold`] for each.
-    fn fold_many(&mut self, shards: &mut dyn Iterator<Item = ShardIndex>, result: &[u8]) {
-        for shard in shards {
-            self.fold(shard, result);
-        }
-    }
-
-    /// Adds all results of another, encoded accumulator of the same stage. The outcome must equal that of folding all
-    /// results into one accumulator, however they were partitioned and in whatever order they are merged.
-    ///
-    /// All parts of a resumed shard are folded into the same accumulator.
-    ///
-    /// # Panics
-    /// If [`Adapter::decode_accumulator`] would reject the bytes.
-    fn merge(&mut self, other: &[u8]);
-
-    /// Returns the canonical encoding.
-    fn encode(&self) -> Vec<u8>;
-
-    /// Returns the approximate memory use in bytes.
-    fn bytes(&self) -> usize;
-
-    /// Returns the result document if it follows from this accumulator alone. This may be slow.
-    fn finish(&self) -> Option<Vec<u8>> {
-        None
-    }
-
-    /// Returns the current estimate of the quantity that the job estimates, or `None` if there is none yet.
-    fn estimate(&self) -> Option<Estimate> {
-        None
-    }
-
-    fn clone_box(&self) -> Box<dyn Accumulator>;
-}
-
-/// A quantity estimated from random samples.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Estimate {
-    pub samples: u64,
-    pub value: f64,
-    /// Standard error.
-    pub error: f64,
 }
 
 /// The adapters of this build.

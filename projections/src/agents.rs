@@ -265,6 +265,7 @@ impl Agents {
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
+        ensure(e.held.len() <= limits::LISTED_ATTEMPTS_MAX, || Rejection::internal("too many held leases"))?;
         let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, .. } = &e.capabilities;
         let lists = [software, kinds, &commands.projects];
         let names = [host, cpu_class, region].into_iter().chain(gpu).chain(lists.into_iter().flatten());

@@ -27,7 +27,14 @@ pub enum Command {
     /// A node redeems its invite. Becomes `node.admitted` with the next node id.
     AdmitNode { token: Digest, addresses: Addresses, public_key: [u8; 32] },
     /// An agent connected to a node. Becomes `agent.joined` with the next epoch.
-    Join { agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities, crashed: Vec<LeaseId> },
+    Join {
+        agent: AgentId,
+        node: NodeId,
+        slots: u32,
+        capabilities: Capabilities,
+        crashed: Vec<LeaseId>,
+        held: Vec<LeaseId>,
+    },
     /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
     Deliver { agent: AgentId, epoch: Epoch, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.

@@ -43,5 +43,7 @@ pub use command::{Command, CommandError, Committed, Delivery, NotAccepting};
 pub use rejection::{FieldFault, Rejection};
 pub use remedy::Remedy;
 pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
-pub use world::{AccumulatorUsage, EventMetadata, ShardPart, StateDigest, World, job_of};
-pub use world::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow};
+pub use world::{
+    AccumulatorUsage, EndedAttempt, EventMetadata, RetiredChange, RetiredJob, RowOutcome, ShardPart, StateDigest,
+    TaskBlob, TaskRow, World, job_of,
+};

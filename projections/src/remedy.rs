@@ -20,7 +20,7 @@ pub enum Remedy {
     AllowWait,
     RaisePriority(JobId, u8),
     RaiseMaxCredits(JobId, Credits),
-    ShortenTimeLimit,
+    Close(JobId),
     AddCredits {
         project: ProjectId,
         amount: Credits,

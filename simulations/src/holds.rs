@@ -1,7 +1,6 @@
 //! What holds each of the project's blobs, computed from events without the hub's index.
 
-use forge_event::JobSucceeded;
-use forge_event::*;
+use forge_event::{JobSucceeded, *};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -14,6 +13,8 @@ pub(crate) struct Holds {
     open: BTreeMap<(JobId, Digest), bool>,
     /// The outputs of the jobs that have succeeded, and the implicit uploads of all that have ended.
     outputs: BTreeSet<(JobId, Digest)>,
+    /// The jobs with tasks, which keep what they have written however they end.
+    with_tasks: BTreeSet<JobId>,
 }
 
 impl Holds {
@@ -32,6 +33,7 @@ impl Holds {
                 self.implicit.remove(&e.digest);
             }
             Event::JobSubmitted(e) => {
+                self.with_tasks.extend(forge_adapters::has_tasks(&e.kind).then(|| JobId::from_event(index)));
                 self.implicit.iter_mut().for_each(|(digest, is_unclaimed)| *is_unclaimed &= !e.inputs.contains(digest));
                 self.open.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
             }
@@ -39,7 +41,10 @@ impl Holds {
             | Event::JobFailed(JobFailed { job, .. })
             | Event::JobCancelled(JobCancelled { job, .. }) => {
                 for (hold, is_output) in self.open.extract_if(.., |(holder, _), _| holder == job) {
-                    if (is_output && matches!(event, Event::JobSucceeded(_))) || self.implicit.contains_key(&hold.1) {
+                    if (is_output && matches!(event, Event::JobSucceeded(_)))
+                        || self.implicit.contains_key(&hold.1)
+                        || self.with_tasks.contains(job)
+                    {
                         self.outputs.insert(hold);
                     }
                 }

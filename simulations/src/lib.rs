@@ -26,6 +26,7 @@ mod matrices;
 pub mod network;
 mod node;
 mod oracle;
+mod outcomes;
 mod payments;
 pub mod plan;
 mod report;
@@ -56,7 +57,15 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 17] = [
+pub const WORKLOADS: [&str; 25] = [
+    "calls batched",
+    "tasks added",
+    "task cancelled",
+    "task retried",
+    "task preempted",
+    "task checkpointed",
+    "phase observed",
+    "dependent job started",
     "blob uploaded",
     "blob downloaded",
     "upload over quota",

@@ -46,6 +46,13 @@ impl Lifecycles {
                 Event::JobSucceeded(e) => job.end = end(JobState::Succeeded, Some(e.digest)),
                 Event::JobFailed(_) => job.end = end(JobState::Failed, None),
                 Event::JobCancelled(_) => job.end = end(JobState::Cancelled, None),
+                Event::JobChanged(e) => {
+                    for change in &e.changes {
+                        if let JobChange::Priority(priority) = change {
+                            job.submitted.priority = *priority;
+                        }
+                    }
+                }
                 Event::JobRetired(_) => job.retired = Some(index),
                 Event::JobDeleted(_) => job.deleted = job.deleted.or(Some(index)),
                 _ => {}

@@ -6,7 +6,7 @@ use crate::report::Failure;
 use crate::trace::{Kind, Trace};
 use bytes::Bytes;
 use forge_adapters::Registry;
-use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head};
+use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head, RequeueReason};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_log::{CommittedBatch, Machine};
 use forge_projections::{RecordedBatch, World};
@@ -165,9 +165,35 @@ impl Inner {
         for (_, event) in batch.events() {
             match event {
                 Event::StagePlanned(e) if e.stage > 0 => trace.count_workload("later stage planned"),
-                Event::JobSucceeded(e) if before.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1) => {
+                Event::JobSucceeded(e)
+                    if before.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1 && job.tasks.is_none()) =>
+                {
                     trace.count_workload("multi-stage job succeeded");
                 }
+                Event::ShardAssigned(e) if e.batch_size > 1 => trace.count_workload("calls batched"),
+                Event::ShardAssigned(e)
+                    if before
+                        .scheduler
+                        .work(e.job)
+                        .and_then(|work| work.retry(e.shards.0[0].first))
+                        .is_some_and(|retry| retry.attempt == e.attempt) =>
+                {
+                    trace.count_workload("attempt restored")
+                }
+                Event::TasksAdded(_) => trace.count_workload("tasks added"),
+                Event::TasksCancelled(_) => trace.count_workload("task cancelled"),
+                Event::AttemptsObserved(_) => trace.count_workload("phase observed"),
+                Event::AttemptSalvaged(_) => trace.count_workload("logs salvaged"),
+                Event::JobAdmitted(e) if before.jobs.get(e.job).is_some_and(|job| !job.submitted.after.is_empty()) => {
+                    trace.count_workload("dependent job started")
+                }
+                Event::ShardRequeued(e) => match e.reason {
+                    RequeueReason::TaskFailed => trace.count_workload("task retried"),
+                    RequeueReason::Preempted => trace.count_workload("task preempted"),
+                    RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),
+                    RequeueReason::Unfunded => trace.count_workload("task out of credits"),
+                    _ => {}
+                },
                 Event::JobRetired(_) => trace.count_workload("job retired"),
                 Event::LogPruned(_) => trace.count_workload("log pruned"),
                 Event::CheckpointReceived(_) => trace.count_fault("checkpoint taken"),

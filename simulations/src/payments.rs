@@ -45,7 +45,10 @@ impl Payments {
         let charge = e.rate.of(e.count.into());
         let payout = self.tables[e.prices as usize - 1].payout.of(charge);
         self.earn(self.projects[&e.job], sign * payout as i128);
-        self.pay(e.job, if e.purpose == Purpose::Result { sign * charge as i128 } else { 0 });
+        self.pay(
+            e.job,
+            if matches!(e.purpose, Purpose::Result | Purpose::Stopped) { sign * charge as i128 } else { 0 },
+        );
     }
 
     fn pay(&mut self, job: JobId, amount: i128) {

@@ -117,7 +117,14 @@ pub async fn agents(
     let mut providers = Vec::new();
     for name in ["one", "two"] {
         let index = admin(cluster, &format!("provider {name}"), ProviderCreated { name: name.into() }.into()).await?;
-        providers.push(ProviderId::from_event(index));
+        let provider = ProviderId::from_event(index);
+        admin(
+            cluster,
+            &format!("consent {name}"),
+            ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into(),
+        )
+        .await?;
+        providers.push(provider);
     }
     let mut all = Vec::new();
     for (number, kind) in (1..).zip(&plan.agent_kinds) {

@@ -1,9 +1,6 @@
 //! A single run: sets up a cluster with agents and clients, injects faults, heals them and runs the final checks.
 
-use crate::Options;
-use crate::agents;
 use crate::clients::Client;
-use crate::clock;
 use crate::faults::FaultInjector;
 use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
@@ -12,8 +9,8 @@ use crate::oracle::Oracle;
 use crate::plan::{NODES, Plan};
 use crate::report::Report;
 use crate::rng::SimRng;
-use crate::setup;
 use crate::trace::Trace;
+use crate::{Options, agents, clock, setup};
 use forge_event::{Event, EventIndex, NodeId};
 use forge_hub::storage::blobs::SWEEP_GRACE;
 use forge_log::{Health, Log};
@@ -98,6 +95,9 @@ async fn run_scenario(
     let mut clients = JoinSet::new();
     for number in 1..=plan.clients {
         clients.spawn(Client::new(number, plan, (cluster, network, oracle, trace)).run());
+    }
+    if plan.long_shards.is_none() {
+        clients.spawn(Client::new(plan.clients + 1, plan, (cluster, network, oracle, trace)).run_tasks());
     }
     let injector = FaultInjector {
         cluster: cluster.clone(),

@@ -2,9 +2,10 @@
 
 use crate::fields::{self, Request, formats, request};
 use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
-use forge_adapters::command::TaskOptions;
+use forge_adapters::command::{TASKS_MAX, TaskOptions};
 use forge_adapters::faults::Faults;
-use forge_adapters::fields::{Field, Presence, Type, optional};
+use forge_adapters::fields::{Field, Presence, Type, list, optional};
+use forge_event::limits::CANCELLED_TASKS_MAX;
 use forge_event::*;
 use forge_projections::FieldFault;
 use serde::Deserialize;
@@ -119,15 +120,64 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Re
     }
     fields::finish(faults, Some(()))?;
     let is_failed_only = spec.remove("failed_only") == Some(true.into());
+    // A new value replaces the column that the original took it from.
+    let requires = |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
+    let columns = [
+        ("cpus_from", requires("cpus")),
+        ("memory_from", requires("mem_bytes_min")),
+        ("time_limit_from", spec.contains_key("time_limit")),
+    ];
+    spec.extend(
+        columns.into_iter().filter(|(_, is_replaced)| *is_replaced).map(|(name, _)| (name.into(), Value::Null)),
+    );
     if has_tasks {
         patch.insert("spec".into(), spec.into());
     }
     let mut request = Value::Object(request_of(job));
     // The retry does not belong to the original's trace.
-    merge(&mut request, &json!({"labels": {TRACEPARENT: null}}));
+    merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
     merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
     Ok(Retry { request, is_failed_only })
+}
+
+request! {
+    /// Body of `POST /v1/jobs/{id}/tasks`.
+    pub struct AddTasksRequest {
+        /// A spec of the job's kind. It inherits the job's options, such as `time_limit` and `retries`, and cannot
+        /// change them.
+        spec: Value = required(Type::Variants),
+    }
+}
+
+impl AddTasksRequest {
+    /// Returns the request that would submit these tasks as a job like `job`.
+    pub fn as_submission(&self, job: &JobSubmitted) -> Value {
+        let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
+        let options = TaskOptions::fields();
+        inherited.retain(|name, _| {
+            ["batch_size", "deterministic", "seed"].contains(&name.as_str())
+                || options.iter().any(|option| option.name == name)
+        });
+        let mut request = json!({"kind": job.kind, "spec": inherited});
+        merge(&mut request["spec"], &self.spec);
+        request
+    }
+}
+
+/// The numbers that added tasks have been given.
+#[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, Deserialize, utoipa::ToSchema)]
+pub struct AddedTasks {
+    pub first: u32,
+    pub count: u32,
+}
+
+request! {
+    /// Body of `POST /v1/jobs/{id}/tasks/cancel`.
+    pub struct CancelTasksRequest {
+        /// The numbers of the tasks.
+        tasks: Vec<u32> = required(list(Type::Integer(0..=TASKS_MAX - 1), 1..=CANCELLED_TASKS_MAX as usize)),
+    }
 }
 
 /// Applies a JSON merge patch (RFC 7396).

@@ -34,7 +34,9 @@ fn folder() -> Type {
 impl DependencyRequest {
     /// Converts a validated request for a job of `adapter`'s kind. The hub has yet to look up the dependency.
     pub(crate) fn into_dependency(self, adapter: &dyn Adapter) -> Dependency {
-        let folder = self.folder.or_else(|| adapter.accepts_files().then(|| self.job.clone()));
+        let folder = self
+            .folder
+            .or_else(|| adapter.tasks().is_some_and(|tasks| tasks.accepts_files()).then(|| self.job.clone()));
         Dependency { job: valid(&self.job), folder: folder.filter(|folder| !folder.is_empty()), has_succeeded: false }
     }
 }

@@ -131,6 +131,13 @@ fn details(data: EventData) -> Option<String> {
         AgentEnrolled { provider, .. } => format!("Enrolled with provider {provider}"),
         AgentJoined { node, .. } => format!("Connected to {node}"),
         AgentLost { reason, .. } => format!("Disconnected: {}", reason.name()),
+        TasksAdded { count, .. } => format!("{} added", counted(count.into(), "task")),
+        TasksCancelRequested { tasks, .. } => format!("Cancellation of {} requested", counted(tasks.count(), "task")),
+        TasksCancelled { tasks, .. } => format!("{} cancelled", counted(tasks.count(), "task")),
+        AttemptsObserved { attempts, .. } => {
+            format!("{} entered a new phase", counted(attempts.len() as u64, "attempt"))
+        }
+        AttemptSalvaged { shard, agent, .. } => format!("Logs of interrupted task {shard} received from {agent}"),
         LeasesRenewed { .. } => "Leases renewed".into(),
         AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
         AgentProvenWrong { shard, job, .. } => format!("Proven wrong on shard {job}.{shard}"),

@@ -2,6 +2,7 @@
 
 use crate::remedy::Suggestion;
 use crate::schema;
+use crate::task_attempt::EarlierAttempt;
 use forge_projections::explain as source;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -30,6 +31,9 @@ pub struct Explanation {
     /// Null for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
     pub last_failure: Option<LastFailure>,
+    /// For a task, its last few attempts that did not finish it, oldest first. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_attempts: Vec<EarlierAttempt>,
 }
 
 /// The number of candidates that remain after applying one more filter.
@@ -127,6 +131,7 @@ impl From<source::Explanation> for Explanation {
             suggestions: source.suggestions.into_iter().map(Suggestion::from).collect(),
             cost: source.cost.map(cost),
             last_failure: None,
+            earlier_attempts: Vec::new(),
         }
     }
 }

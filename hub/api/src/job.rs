@@ -57,7 +57,7 @@ pub struct TaskProgress {
     pub running: u64,
     pub succeeded: u64,
     pub failed: u64,
-    /// Tasks that had not finished when the job ended.
+    /// Tasks that were cancelled, or had not finished when the job ended.
     pub cancelled: u64,
     /// Those of `succeeded` that ran in the job that this one retries.
     pub reused: u64,
@@ -68,9 +68,9 @@ impl TaskProgress {
     pub fn of(job: &JobRecord) -> Option<TaskProgress> {
         job.tasks?;
         let (total, succeeded, failed) = (job.shard_count, job.succeeded_task_count, job.failed_task_count);
-        let (unfinished, queued) = (total - succeeded - failed, job.queued_count());
-        // A task whose result is not signed yet has no row, so it still counts as running.
-        let (running, cancelled) = if job.ended.is_some() { (0, unfinished) } else { (unfinished - queued, 0) };
+        let (unfinished, queued) = (total - succeeded - failed - job.cancelled_task_count, job.queued_count());
+        let running = if job.ended.is_some() { 0 } else { unfinished - queued };
+        let cancelled = total - succeeded - failed - queued - running;
         Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
     }
 }
@@ -158,6 +158,9 @@ pub struct Job {
     /// Present if the job runs the client's own program, except in the response to its submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<TaskProgress>,
+    /// Whether tasks can still be added. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub open: bool,
     /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_resources: Option<Resources>,
@@ -216,6 +219,7 @@ impl Job {
             waiting_for: Vec::new(),
             progress: Progress::default(),
             tasks: None,
+            open: submitted.is_open,
             shard_resources: None,
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string() },
             plan_digest: None,
@@ -246,6 +250,7 @@ impl Job {
             waiting_for: job.awaited.iter().filter(|_| job.ended.is_none()).map(ToString::to_string).collect(),
             progress: progress(id, job, world, adapters, running),
             tasks: TaskProgress::of(job),
+            open: job.accepts_tasks,
             shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
@@ -285,7 +290,8 @@ impl Job {
 }
 
 fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
-    let verified = job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count);
+    let verified =
+        job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count + job.cancelled_task_count);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
         planned: job.shard_count,
@@ -314,9 +320,13 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
     if job.state == JobState::Succeeded || (job.state.is_final() && job.tasks.is_some() && job.is_complete()) {
         return 100;
     }
+    if job.tasks.is_some() {
+        return (job.folded_count * 100 / job.shard_count.max(1)).min(99);
+    }
     let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
     let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
     let expected = adapter
+        .and_then(|adapter| adapter.reducer())
         .filter(|_| !last.last)
         .map_or(1, |adapter| adapter.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
     let planned = done + 1;
@@ -369,12 +379,15 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if world.jobs.is_unfunded(id) {
         return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
     }
+    if job.accepts_tasks && job.hold.is_some() && job.folded_count == job.shard_count {
+        return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));
+    }
     if job.state != JobState::Queued {
         return None;
     }
     Some(if world.agents.connected().next().is_none() {
         reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.workers().any_meets(job.demand(0)) {
+    } else if !world.scheduler.workers().any_meets(&job.demand(0)) {
         reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
         reason(Reason::NoFreeSlot, ALL_BUSY)

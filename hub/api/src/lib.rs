@@ -56,6 +56,7 @@ pub mod submit;
 pub mod sweep;
 pub mod table;
 pub mod task;
+pub mod task_attempt;
 pub mod task_log;
 pub mod text;
 pub mod tree;

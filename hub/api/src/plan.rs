@@ -54,7 +54,7 @@ pub struct Replication {
 pub struct MeteredPrice {
     /// Credits per second, for all of the task's cores.
     pub per_second: String,
-    /// The price of an attempt that reaches the time limit. This much is reserved for each running task.
+    /// The price of an attempt that reaches the time limit, and uses up its grace period.
     pub per_attempt_max: String,
 }
 

@@ -88,6 +88,8 @@ impl RaisedLimit {
         let doubled = |value: u64| (value > 0).then(|| value.saturating_mul(2));
         let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
         match cause {
+            Cause::OutOfMemory if spec.memory_from.is_some() => None,
+            Cause::Timeout if spec.time_limit_from.is_some() => None,
             // With `max_memory`, a task has already been tried with more than the job reserves.
             Cause::OutOfMemory => {
                 doubled(memory.max(spec.options.max_memory.unwrap_or(0))).map(RaisedLimit::MemoryBytes)
@@ -129,27 +131,17 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
             ),
         ],
         Failure::NoPrice(_) => vec![retry("ask an operator to set a price for this kind, then retry")],
-        Failure::Credits { project, expense, cost, limit } => {
-            let mut steps = match limit {
-                CreditLimit::Job { max, .. } => {
-                    let higher = Credits(max.0.max(cost.0).saturating_mul(2)).to_string();
-                    let higher = RaisedLimit::MaxCredits(higher.trim_end_matches('0').trim_end_matches('.').into());
-                    vec![retry_with("raise the job's credit limit", vec![higher])]
-                }
-                _ => vec![
-                    row!("check the project's credits and quota", "forge project show {project}"),
-                    retry("ask an operator for more, then retry"),
-                ],
-            };
-            if *expense == Expense::Task {
-                steps.push(row!(
-                    "reserve less with a shorter time limit",
-                    "forge job retry {id} --failed --time-limit DURATION",
-                    "hub.job('{id}').retry(time_limit=...)"
-                ));
+        Failure::Credits { project, cost, limit, .. } => match limit {
+            CreditLimit::Job { max, .. } => {
+                let higher = Credits(max.0.max(cost.0).saturating_mul(2)).to_string();
+                let higher = RaisedLimit::MaxCredits(higher.trim_end_matches('0').trim_end_matches('.').into());
+                vec![retry_with("raise the job's credit limit", vec![higher])]
             }
-            steps
-        }
+            _ => vec![
+                row!("check the project's credits and quota", "forge project show {project}"),
+                retry("ask an operator for more, then retry"),
+            ],
+        },
         Failure::ShardCrashed(shard) => {
             let reserved = Some(job.demand(*shard).resources().memory_bytes).filter(|bytes| *bytes > 0);
             let more = reserved.map(|bytes| RaisedLimit::MemoryBytes(bytes.saturating_mul(2)));
@@ -167,6 +159,9 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
             row!("see how each task ended", "forge job show {id}", "hub.job('{id}').tasks()"),
             retry("fix the cause or raise the limit, then run the tasks that did not succeed"),
         ],
+        Failure::TaskTooLarge(..) => {
+            vec![row!("ask for less in the task's row, or connect a larger agent"), Remedy::AllowWait.into()]
+        }
         Failure::TasksNotStarted { .. } => vec![
             row!("to try the other tasks regardless, set a failure limit", "--max-failures N", "max_failures=N"),
             retry("fix what kept the tasks from starting, then retry"),
@@ -246,7 +241,7 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
         "accumulator-budget-exceeded" | "effect-timeout" => row!("split the work into smaller jobs"),
         Failure::HUB_MEMORY => return hub_memory("split the work into smaller jobs"),
         ShardReportedFailed::OTHER_BUILD => row!("require a single `cpu_class`"),
-        ShardReportedFailed::OVER_QUOTA => {
+        ShardReportedFailed::OVER_QUOTA | "quota_exceeded" => {
             row!("ask an operator for a higher quota, or delete blobs or jobs", "forge job delete JOB", "job.delete()")
         }
         _ => return Vec::new(),
@@ -275,7 +270,9 @@ impl From<Remedy> for Suggestion {
             RaiseMaxCredits(id, to) => {
                 row!("raise the job's limit to at least {to} credits", "forge job set {id} --max-credits {to}")
             }
-            ShortenTimeLimit => row!("reserve less with a shorter time limit", "--time-limit DURATION", "time_limit="),
+            Close(id) => {
+                row!("close the job if no more tasks will follow", "forge job close {id}", "hub.job('{id}').close()")
+            }
             AddCredits { project, amount, has_next_stage } => {
                 let later = if has_next_stage { "; later stages will need more" } else { "" };
                 row!("add {amount} credits to the project{later}", "forge project credits {project} {amount}")

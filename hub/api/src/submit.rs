@@ -47,6 +47,8 @@ request! {
         expect_plan: Option<String> = optional(plan_prefix()),
         /// Wait for credits and eligible agents instead of failing.
         allow_wait: Option<bool> = with_default(Type::Boolean, false),
+        /// Keep the job open, so that tasks can be added until it is closed.
+        open: Option<bool> = with_default(Type::Boolean, false),
         /// Jobs that have to succeed before this one is planned. If one does not, this one fails.
         after: Option<Vec<DependencyRequest>> = optional(dependency::list()),
     }
@@ -202,7 +204,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
     requirements.software.extend(adapter.policy(&checked.spec).software);
     if requirements.mem_bytes_min == 0 {
-        requirements.mem_bytes_min = adapter.default_memory_bytes(&checked.spec);
+        requirements.mem_bytes_min = adapter.tasks().map_or(0, |tasks| tasks.default_memory_bytes(&checked.spec));
     }
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();
@@ -225,6 +227,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         verify: request.verify.map(Verify::from),
         inputs: checked.inputs,
         reuses: None,
+        is_open: filled(request.open),
     };
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })
 }

@@ -195,6 +195,17 @@ impl Table<Task> {
         table.add(status("attempt", Some("ATTEMPT")).wide(), |task| Cell::of(task.attempt));
         table.add(status("outputs", Some("OUTPUTS")), outputs);
         table.add(status("detail", Some("DETAIL")).wide(), |task| Cell::of(task.detail.clone()));
+        table.add(status("phase", (summary.counts.running > 0).then_some("PHASE")), |task| {
+            Cell::of(task.phase.map(|phase| phase.name()))
+        });
+        table.add(status("earlier_attempts", Some("EARLIER")).wide(), |task| {
+            Cell::of(
+                task.earlier_attempts
+                    .iter()
+                    .map(|earlier| earlier.reason.to_string())
+                    .reduce(|all, next| all + ";" + &next),
+            )
+        });
         table.with_distinct_names()
     }
 }
@@ -268,6 +279,6 @@ mod tests {
         let table = Table::of_tasks(&TaskSummary { columns: columns.into(), ..TaskSummary::default() });
         let (heading, row) = (table.csv_heading(), table.csv_rows(&[task]));
         assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
-        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,\n");
+        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,,\n");
     }
 }

@@ -1,13 +1,14 @@
 //! The tasks of a `command` or `python` job.
 
 use crate::job::TaskProgress;
-use crate::readable::grouped;
-use crate::readable::{binary_bytes, span};
+use crate::readable::{binary_bytes, grouped, span};
 use crate::remedy::{self, Suggestion};
+use crate::task_attempt::{EarlierAttempt, Phase};
 use crate::text;
 use crate::tree::FileEntry;
-use forge_adapters::command::{Log, Outcome, PATH_BYTES_MAX, TaskResult, TaskValue, Tasks};
-use forge_adapters::command::{Outputs, TREE_ENTRIES_MAX, TreeEntry, tree_digest};
+use forge_adapters::command::{
+    Log, Outcome, Outputs, PATH_BYTES_MAX, TREE_ENTRIES_MAX, TaskList, TaskResult, TaskValue, TreeEntry, tree_digest,
+};
 use forge_event::{Abandonment, named};
 use forge_projections::explain::message;
 use forge_projections::{RowOutcome, TaskRow};
@@ -40,11 +41,11 @@ named! {
         /// Waiting for an agent, for the first time or for a retry.
         #[default]
         Queued = "queued",
-        /// Assigned to an agent, or finished a moment ago and not yet recorded.
+        /// Assigned to an agent. Its `phase` says how far it has got.
         Running = "running",
         Succeeded = "succeeded",
         Failed = "failed",
-        /// The job ended before the task did.
+        /// It was cancelled, or the job ended before it did.
         Cancelled = "cancelled",
     }
 }
@@ -68,6 +69,8 @@ named! {
         UnsafeOutput = "unsafe_output",
         /// The task has more than 100,000 output files.
         TooManyOutputs = "too_many_outputs",
+        /// The program ran, but storing what it wrote would have exceeded a quota.
+        QuotaExceeded = "quota_exceeded",
         /// Its agents crashed or stopped responding.
         Lost = "lost",
         /// No agent could start the program, or deliver its result.
@@ -86,14 +89,17 @@ pub struct TaskOutput {
     pub saved_path: String,
 }
 
-/// One run of a command with one combination of parameters, or a batch of calls of a Python function.
+/// One run of a command with one combination of parameters, or one call of a Python function.
 ///
-/// Measurements are null until the program has finished.
+/// Measurements are null until the program has finished. Short calls that ran in one batch have its means.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
     pub task: u32,
     pub state: TaskState,
+    /// Null unless the task is running.
+    #[schema(value_type = Option<crate::schema::Phase>)]
+    pub phase: Option<Phase>,
     /// Null unless the task has failed.
     pub cause: Option<Cause>,
     /// Why the task failed, for people to read.
@@ -119,6 +125,10 @@ pub struct Task {
     pub agent: Option<String>,
     /// The number of that attempt, from 1.
     pub attempt: Option<u16>,
+    /// The attempts that did not finish the task, oldest first: the last 3 in a list of tasks, and otherwise the last
+    /// 100.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_attempts: Vec<EarlierAttempt>,
     pub finished_at: Option<String>,
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
@@ -133,16 +143,21 @@ pub struct Task {
 }
 
 impl Task {
-    /// Lists the task's outputs, given its [`Tasks::values`].
-    pub fn set_outputs(&mut self, tasks: &Tasks, values: &[String], entries: Vec<TreeEntry>) {
+    /// Returns the phase of a task that is fetching or delivering, and otherwise its state.
+    pub fn status(&self) -> &'static str {
+        self.phase.filter(|phase| *phase != Phase::Assigned).map_or(self.state.name(), Phase::name)
+    }
+
+    /// Lists the task's outputs, given its [`TaskList::values`].
+    pub fn set_outputs(&mut self, tasks: &TaskList, values: &[String], entries: Vec<TreeEntry>) {
         self.outputs_digest = Some(tree_digest(&entries).to_string());
         let outputs = tasks.saved_paths(self.task, values, &entries).into_iter().zip(entries);
         self.outputs = outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect();
     }
 
-    /// Builds a task from its [`Tasks::values`] and, if it has finished, its row. The caller sets `state`, `agent` and
-    /// `attempt`, which depend on the scheduler until then.
-    pub fn of(tasks: &Tasks, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
+    /// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
+    /// and `attempt`, which depend on the scheduler until then.
+    pub fn of(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
         let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
         if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(TaskFailure::of)) {
             task.suggestions = remedy::of_task(row, cause);
@@ -153,10 +168,11 @@ impl Task {
         {
             let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
 
-            task.value_bytes = result.value.as_ref().map(TaskValue::bytes);
+            let mean = |total: u64| total / row.map_or(1, |row| row.batch.count());
+            task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
             task.exit_code = result.exit_code();
             task.fields = result.parsed_fields();
-            (task.duration_ms, task.cpu_ms) = (Some(result.duration_ms), Some(result.cpu_ms));
+            (task.duration_ms, task.cpu_ms) = (Some(mean(result.duration_ms)), Some(mean(result.cpu_ms)));
             task.peak_memory_bytes = result.sampled_memory_bytes();
             task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
             (task.stdout_bytes, task.stderr_bytes) = (written(result.stdout), written(result.stderr));
@@ -178,21 +194,28 @@ pub struct TaskFailure {
 }
 
 impl TaskFailure {
-    /// Returns `None` if the task has succeeded.
+    /// Returns `None` unless the task has failed.
     pub fn of(row: &TaskRow) -> Option<TaskFailure> {
-        let failure = |cause, detail: &str| {
-            let detail = text::clean(detail, DETAIL_BYTES_MAX).replace(['\n', '\t'], " ");
-            TaskFailure { cause, exit_code: None, signal: None, detail }
-        };
-        let result = match &row.outcome {
-            _ if row.has_succeeded => return None,
-            RowOutcome::Abandoned(why) => {
-                let cause = if matches!(why, Abandonment::Reported(_)) { Cause::NotStarted } else { Cause::Lost };
-                return Some(failure(cause, &message::of_task(why)));
+        match &row.outcome {
+            _ if row.has_succeeded => None,
+            RowOutcome::Cancelled => None,
+            RowOutcome::Abandoned(why @ Abandonment::Reported(_)) => {
+                Some(TaskFailure::new(Cause::NotStarted, &message::of_task(why)))
             }
-            RowOutcome::Result(bytes) => TaskResult::decode(bytes)?,
-        };
+            RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
+            RowOutcome::Result(bytes) => TaskFailure::of_result(bytes),
+        }
+    }
+
+    fn new(cause: Cause, detail: &str) -> TaskFailure {
+        TaskFailure { cause, exit_code: None, signal: None, detail: one_line(detail) }
+    }
+
+    pub(crate) fn of_result(bytes: &[u8]) -> Option<TaskFailure> {
+        let (result, failure) = (TaskResult::decode(bytes)?, TaskFailure::new);
         Some(match result.outcome {
+            Outcome::NotStored(why) => failure(Cause::QuotaExceeded, &why),
+            Outcome::Interrupted | Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),
             Outcome::Exited(code) => {
                 TaskFailure { exit_code: Some(code), ..failure(Cause::Exit, &format!("exited with code {code}")) }
             }
@@ -235,6 +258,10 @@ impl TaskFailure {
             }
         })
     }
+}
+
+pub(crate) fn one_line(detail: &str) -> String {
+    text::clean(detail, DETAIL_BYTES_MAX).replace(['\n', '\t'], " ")
 }
 
 /// The tasks that failed with the same cause, exit code, signal and type of exception.
@@ -339,6 +366,7 @@ mod tests {
         for outcome in of_programs.into_iter().chain(others) {
             let result = TaskResult { outcome, ..TaskResult::default() };
             let row = TaskRow {
+                batch: forge_event::Run { first: 0, last: 0 },
                 job: JobId(1),
                 task: 0,
                 sequence: 1,

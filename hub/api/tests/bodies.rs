@@ -18,6 +18,10 @@ impl Adapter for NullAdapter {
     fn version(&self) -> u16 {
         1
     }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
+    }
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let fault = |pointer: &str, code| SpecFault { pointer: pointer.into(), code, detail: "no".into(), fix: None };
         if shard_cells.is_some() {
@@ -37,9 +41,13 @@ impl Adapter for NullAdapter {
     fn check_result(&self, _: &[u8], _: &[u8], _: ShardIndex, _: &[u8]) -> u32 {
         0
     }
+}
+
+impl Reducer for NullAdapter {
     fn new_accumulator(&self, _: &[u8], _: &[u8]) -> Box<dyn Accumulator> {
         unreachable!("no result is applied here")
     }
+
     fn decode_accumulator(&self, _: &[u8], _: &[u8], _: &[u8]) -> Option<Box<dyn Accumulator>> {
         None
     }

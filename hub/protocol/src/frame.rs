@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn messages_can_arrive_in_pieces() {
         let mut bytes = encode(&AgentToHub::Draining);
-        append(&AgentToHub::Report { load_permille: 7, shards: Vec::new() }, &mut bytes);
+        append(&AgentToHub::Report { load_permille: 7, shards: Vec::new(), attempts: Vec::new() }, &mut bytes);
         for cut in 0..=bytes.len() {
             let mut assembler = Assembler::new();
             let mut seen = Vec::new();
@@ -153,7 +153,13 @@ mod tests {
                     seen.push(message);
                 }
             }
-            assert_eq!(seen, [AgentToHub::Draining, AgentToHub::Report { load_permille: 7, shards: Vec::new() }]);
+            assert_eq!(
+                seen,
+                [
+                    AgentToHub::Draining,
+                    AgentToHub::Report { load_permille: 7, shards: Vec::new(), attempts: Vec::new() }
+                ]
+            );
             assert_eq!(assembler.finish(), Ok(()));
         }
     }

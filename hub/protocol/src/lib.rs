@@ -22,7 +22,7 @@ pub use frame::{Assembler, FrameError};
 pub use hub::{Action, Delivery, HubSession, LeaderReply, Submission, SubmissionId};
 pub use message::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CachedBlobs, CancelReason, Checkpoint, EndReason, EnrolRejection,
-    Enrolled, Hello, HubAddress, HubToAgent, LeaseState, Signature, Welcome,
+    Enrolled, Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskTerms, Welcome,
 };
 pub use run_queue::{RunQueue, TooLarge};
 pub use token::{Token, TokenError, TokenKind};
@@ -34,7 +34,7 @@ pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
 /// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
 /// Value of [`Hello::protocol`].
-pub const PROTOCOL_VERSION: u16 = 6;
+pub const PROTOCOL_VERSION: u16 = 7;
 
 /// A time on the caller's monotonic clock, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]

@@ -6,8 +6,7 @@ use crate::log::{LogPart, LogRequest};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
-use forge_event::JobId;
-use forge_event::*;
+use forge_event::{AttemptStatus, DurationMs, JobId, *};
 use serde::{Deserialize, Serialize};
 
 /// A message from the agent to the hub.
@@ -18,7 +17,8 @@ pub enum AgentToHub {
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
     /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
-    Report { load_permille: u16, shards: Vec<(LeaseId, u16)> },
+    /// `attempts` has the phases of the tasks among them that have been under way for a second.
+    Report { load_permille: u16, shards: Vec<(LeaseId, u16)>, attempts: Vec<AttemptStatus> },
     /// Control stream: the agent wants no more work.
     Draining,
     /// Control stream: the agent holds no leases and has signed all results. The hub closes the connection.
@@ -48,6 +48,8 @@ pub enum AgentToHub {
     Log(LogPart),
     /// Control stream: asks which of these blobs have been deleted.
     Cached(CachedBlobs),
+    /// Control stream: where the logs of a cancelled task are, as a result without outputs. Not acknowledged.
+    Salvaged { lease: LeaseId, bytes: Vec<u8> },
 }
 
 /// A message from the hub to the agent.
@@ -190,6 +192,19 @@ pub struct Assign {
     pub payload: Vec<u8>,
     /// Access to the attempt's blobs, if it has any.
     pub blobs: Option<BlobAccess>,
+    /// Set if the shard is a task.
+    pub task: Option<TaskTerms>,
+}
+
+/// What differs between the attempts at a task.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskTerms {
+    /// The number of consecutive tasks that the lease covers. The agent may run just the first few.
+    pub batch_size: u32,
+    /// What is left of the time limit.
+    pub time_left: DurationMs,
+    /// The saved state to resume from.
+    pub checkpoint: Option<Digest>,
 }
 
 /// Signed URLs for one attempt's blobs, valid on every node while the agent holds the lease.

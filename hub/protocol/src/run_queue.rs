@@ -62,6 +62,11 @@ impl RunQueue {
         self.waiting.retain(|assign| assign.lease != lease);
     }
 
+    /// Returns the shards that have not started, in order.
+    pub fn waiting(&self) -> impl Iterator<Item = &Assign> {
+        self.waiting.iter()
+    }
+
     /// Returns whether any shard of a job is waiting or running.
     pub fn has_shard_of(&self, job: JobId) -> bool {
         let running = self.running.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
@@ -99,6 +104,7 @@ mod tests {
             may_hand_back: false,
             payload: Vec::new(),
             blobs: None,
+            task: None,
         }
     }
 

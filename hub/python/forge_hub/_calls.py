@@ -15,14 +15,14 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from . import _blobs, _environment, _options, _pickling
 from ._options import TaskOptions
 from ._transport import Transport
-from ._values import SINGLE_CALL_LABEL, Layout, PythonJob
+from ._values import SINGLE_CALL_LABEL, PythonJob
 from .errors import ForgeError, InvalidRequestError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: A task costs the hub about a millisecond, so a larger map is divided into about this many batches.
-TASKS_WANTED_MAX = 4096
+#: A lease costs the hub about a millisecond, so a larger map of short calls is divided into about this many batches.
+BATCHES_WANTED_MAX = 4096
 BATCH_SIZE_MAX = 1000
 INLINE_BYTES_MAX = 8 << 10
 NAME_CHARACTERS_MAX = 60
@@ -44,7 +44,8 @@ class CallOptions(TaskOptions, total=False):
         Requirements such as ``"numpy>=2"``, which agents install with uv, or False to use their interpreter as it is.
         The default is False for `local`, and otherwise your versions of the packages that the function uses.
     batch_size : int
-        How many consecutive calls make up a task, up to 1,000. By default, there are at most 4,096 tasks.
+        The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
+        outcome. By default, it is the number of items divided by 4,096.
     logs : bool
         Whether to show what the calls print. The default is True.
     """
@@ -90,13 +91,16 @@ class Caller:
         return self._start_all(name, *unary(calls)) if calls else None
 
     def _start_all(self, name: str, function: Any, items: Sequence[Any], is_single: bool = False) -> PythonJob[Any]:
-        packer = _pickling.Packer()
-        pickled, pickles = pickle_function(packer, function), []
-        for index, item in enumerate(packer.items(items)):
-            if isinstance(item, Exception):
-                raise unpicklable("an argument" if is_single else f"item {index}", item)
-            pickles.append(item)
-        return self._start(name, packer, pickled, pickles, is_single)
+        return self._start(name, *_pack(function, items, is_single), is_single)
+
+    def _add(self, job: PythonJob[Any], function: Any, items: Sequence[Any]) -> range:
+        if not items:
+            return range(0)
+        first = (job._status.get("request") or job.status()["request"])["spec"]
+        spec = self._spec(name_of(function), *_pack(function, items, False))
+        spec |= {"env": first["env"], "packages": first.get("packages")}
+        added = self._transport.json("POST", f"{job._path}/tasks", body={"spec": spec})
+        return range(added["first"], added["first"] + added["count"])
 
     def _start(
         self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool = False
@@ -110,13 +114,8 @@ class Caller:
         _uploaded.pop(self._transport, None)
         return self._submit(name, packer, function, items, is_single)
 
-    def _submit(
-        self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool
-    ) -> PythonJob[Any]:
+    def _spec(self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes]) -> dict[str, Any]:
         environment = _environment.capture(packer.imported, pin=self._pin)
-        batch_size = self._batch_size
-        if batch_size is None:
-            batch_size = min(-(-len(items) // TASKS_WANTED_MAX), BATCH_SIZE_MAX)
         spec = {
             "python": _environment.python_version(),
             "name": name,
@@ -124,16 +123,26 @@ class Caller:
             "function": self._source([function], "function"),
             "items": self._source([_pickling.index(items), *items], "items"),
             "objects": [_blobs.upload(self._transport, parts, "argument") for parts in packer.objects.values()],
-            "batch_size": batch_size,
         }
         if self._packages is not None or environment.packages:
             spec["packages"] = self._packages or environment.packages
+        return spec
+
+    def _submit(
+        self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool
+    ) -> PythonJob[Any]:
+        if is_single and self._options.get("open"):
+            raise TypeError("a single call cannot be an open job; use `map_async`")
+        batch_size = self._batch_size
+        if batch_size is None:
+            batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
+        spec = self._spec(name, packer, function, items) | {"batch_size": batch_size}
         body = _options.submission("python", spec, self._options)
         body.setdefault("name", name)
         if is_single:
             body["labels"] = body.get("labels", {}) | SINGLE_CALL_LABEL
         status = self._transport.json("POST", "/v1/jobs", body=body)
-        return PythonJob(self._transport, status, Layout(len(items), batch_size), self._logs)
+        return PythonJob(self._transport, status, None if status.get("open") else len(items), self._logs)
 
     def _source(self, parts: Sequence[bytes], name: str) -> str | dict[str, str]:
         size = sum(map(len, parts))
@@ -142,6 +151,16 @@ class Caller:
         # Each part is a write to the socket.
         are_small = size < len(parts) * _blobs.PROBE_BYTES_MIN
         return _blobs.upload(self._transport, [b"".join(parts)] if are_small else parts, name)
+
+
+def _pack(function: Any, items: Sequence[Any], is_single: bool) -> tuple[_pickling.Packer, bytes, list[bytes]]:
+    packer = _pickling.Packer()
+    pickled, pickles = pickle_function(packer, function), []
+    for index, item in enumerate(packer.items(items)):
+        if isinstance(item, Exception):
+            raise unpicklable("an argument" if is_single else f"item {index}", item)
+        pickles.append(item)
+    return packer, pickled, pickles
 
 
 def unary(calls: Sequence[Call]) -> tuple[Any, list[Any]]:

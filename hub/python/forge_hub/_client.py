@@ -150,6 +150,8 @@ class Client:
         >>> hub.map(pow, [2, 3], [10, 2], memory="2G", time_limit="5m")
         [1024, 9]
         """
+        if options.get("open"):
+            raise TypeError("`map` would wait for ever on an open job; use `map_async`")
         job = self.options(**options)._map(function, (items, *more_items))
         return job.result(progress=progress, return_exceptions=return_exceptions) if job else []
 
@@ -171,6 +173,20 @@ class Client:
         if job := self.options(**options)._map(function, (items, *more_items)):
             return job
         raise InvalidRequestError("there are no items", "bad-items", ["a job needs at least one; `map` accepts none"])
+
+    def add(self, job: PythonJob[Any], function: Callable[[Any], Any], items: Iterable[Any], /) -> range:
+        """Add calls to a job that `map_async` has left open, and return their positions in its result.
+
+        They have the job's options, environment variables and packages.
+
+        Examples
+        --------
+        >>> job = hub.map_async(simulate, [0.1, 0.5], open=True)
+        >>> hub.add(job, simulate, [0.3])
+        range(2, 3)
+        >>> job.close().result()
+        """
+        return self.options()._add(job, function, list(items))
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, and return its job. All keywords go to the function; see `options`.
@@ -213,7 +229,9 @@ class Client:
         outputs: _run.PathLike | Iterable[_run.PathLike] = (),
         optional_outputs: _run.PathLike | Iterable[_run.PathLike] = (),
         stdout: _run.PathLike | None = None,
+        checkpoint: _run.PathLike | Iterable[_run.PathLike] = (),
         deterministic: bool = False,
+        job: Job[Any] | str | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskJob[TaskTable]:
         """Start a program, once or for each combination of parameters, like ``forge run``.
@@ -239,10 +257,14 @@ class Client:
             Like `outputs`, but a task need not produce them.
         stdout : path, optional
             An output file that receives all of stdout, in place of the log.
+        checkpoint : path or iterable of paths
+            Where the program saves its state. After exit code 85, it is started again with that, on any agent.
         deterministic : bool
             The program has no side effects, so a slow task may also be started on a second agent.
+        job : Job or str, optional
+            An open job to add the tasks to, in place of starting a new one.
         **options
-            `TaskOptions`, except for `verify`.
+            `TaskOptions`, except for `verify`. `cpus`, `memory` and `time_limit` can name a column, like ``"{cores}"``.
 
         Examples
         --------
@@ -250,8 +272,10 @@ class Client:
         >>> job.result().to_pandas()
         """
         files = {"input": inputs, "writable-input": writable_inputs, "output": outputs}
-        files |= {"optional-output": optional_outputs, "stdout": stdout or ()}
-        return _run.submit(self._transport, command, each, files, deterministic, self._task_options(options))
+        files |= {"optional-output": optional_outputs, "stdout": stdout or (), "checkpoint": checkpoint}
+        job_id = job.id if isinstance(job, Job) else job
+        given = options if job else self._task_options(options)
+        return _run.submit(self._transport, command, each, files, deterministic, job_id, given)
 
     # Built-in kinds
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import functools
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ParamSpec, TypeVar
 
 from . import _calls
@@ -17,6 +18,7 @@ from ._calls import Call, Caller
 from ._pickling import Packer
 from ._progress import Watch
 from ._values import REFRESH_SECONDS, PythonJob
+from .errors import ConflictError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,14 +38,19 @@ class _Sent:
     #: The futures that have no outcome yet, by item.
     futures: dict[int, Future[Any]]
     delivered: int = 0
+    #: The items whose futures have been cancelled since the hub was last told.
+    cancelled: deque[int] = field(default_factory=deque)
+
+    def note(self, item: int, future: Future[Any]) -> None:
+        if future.cancelled():
+            self.cancelled.append(item)
 
 
 class Executor(concurrent.futures.Executor):
     """Runs calls on the hub. `Client.executor` returns one.
 
     As with `ProcessPoolExecutor`, arguments are pickled in the background, so do not modify one until its future is
-    done. Unlike there, a future is never ``running()`` and can be cancelled until it is done. Its call then stops only
-    when no call that was submitted together with it is still wanted.
+    done. Unlike there, a future is never ``running()`` and can be cancelled until it is done, which stops its call.
     """
 
     def __init__(self, caller: Caller, name_of: Callable[[Any], str] = _calls.name_of) -> None:
@@ -140,11 +147,14 @@ class Executor(concurrent.futures.Executor):
         if not pickles:
             return
         job = self._caller._start(self._name_of(calls[0][0].function), packer, pickled, pickles)
+        sent = _Sent(job, Watch(job.id, None, False), dict(enumerate(futures)))
+        for number, future in enumerate(futures):
+            future.add_done_callback(functools.partial(sent.note, number))
         with self._lock:
             if self._readers < READERS_MAX:
                 threading.Thread(target=self._read_all, name="forge-executor-reader", daemon=False).start()
                 self._readers += 1
-            self._unread.appendleft(_Sent(job, Watch(job.id, None, False), dict(enumerate(futures))))
+            self._unread.appendleft(sent)
 
     def _read_all(self) -> None:
         while True:
@@ -170,6 +180,8 @@ def _read(sent: _Sent, wait: float) -> bool:
     if all(future.done() for future in sent.futures.values()):
         job.cancel()
         return False
+    with contextlib.suppress(ConflictError):  # The job has not started, so the calls will run in vain.
+        job.cancel_tasks([sent.cancelled.popleft() for _ in range(len(sent.cancelled))])
     job._read_page(sent.watch, wait)
     for item in job._completed_since(sent.delivered):
         _complete(sent.futures.pop(item), job._outcomes[item], has_failed=item in job._failed)

@@ -49,6 +49,8 @@ class JobOptions(TypedDict, total=False):
         Fail if the job has not finished this long after its submission, in seconds or like ``"2h"``.
     max_attempts : int
         Attempts per task when agents fail.
+    max_concurrency : int
+        Run at most this many tasks at a time.
     allow_wait : bool
         Wait for credits and matching agents instead of failing.
     after : Job, str, or a sequence of them
@@ -60,7 +62,7 @@ class JobOptions(TypedDict, total=False):
     name: str
     labels: Mapping[str, str]
     priority: int
-    cpus: int
+    cpus: int | str
     memory: Size
     disk: Size
     gpu: int | str
@@ -69,6 +71,7 @@ class JobOptions(TypedDict, total=False):
     max_credits: int | float | str | Decimal
     deadline: Duration
     max_attempts: int
+    max_concurrency: int
     allow_wait: bool
     after: HasId | str | Sequence[HasId | str]
     verify: str | Mapping[str, Any]
@@ -81,6 +84,10 @@ class TaskOptions(JobOptions, total=False):
     ----------
     time_limit : float, str or timedelta
         How long one call or task may run, by default an hour.
+    grace_period : float, str or timedelta
+        How long it gets between SIGTERM and SIGKILL, by default 10 seconds.
+    open : bool
+        Keep the job open for more tasks, until `TaskJob.close`. See `Client.add` and `Client.run`.
     retries : int
         How many more times a task that fails is run.
     max_failures : int
@@ -98,6 +105,8 @@ class TaskOptions(JobOptions, total=False):
     """
 
     time_limit: Duration
+    grace_period: Duration
+    open: bool
     retries: int
     max_failures: int
     max_memory: Size
@@ -119,7 +128,9 @@ def size_bytes(value: Size) -> int:
     return math.ceil(Decimal(number) * factor)
 
 
-def _reservation(value: Size) -> int:
+def _reservation(value: Size) -> int | str:
+    if isinstance(value, str) and value.startswith("{"):  # A column of the table
+        return value
     if (size := size_bytes(value)) < RESERVATION_BYTES_MIN:
         raise ValueError("a number is a size in bytes; add a unit, as in '2G'")
     return size
@@ -166,10 +177,13 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
     "deadline": ("limits.deadline", _duration),
     "max_attempts": ("limits.max_attempts", _same),
+    "max_concurrency": ("limits.max_concurrency", _same),
+    "open": ("open", _same),
     "allow_wait": ("allow_wait", _same),
     "after": ("after", lambda jobs: [{"job": getattr(job, "id", job)} for job in _list(jobs)]),
     "verify": ("verify", _verify),
     "time_limit": ("spec.time_limit", _duration),
+    "grace_period": ("spec.grace_period", _duration),
     "retries": ("spec.retries", _same),
     "max_failures": ("spec.max_failures", _same),
     "max_memory": ("spec.max_memory", _reservation),
@@ -180,7 +194,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 }
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
-RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed"}
+RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed", "open"}
 UPDATE_OPTIONS = {"name", "labels", "priority"} | {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 
 

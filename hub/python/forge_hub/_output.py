@@ -22,11 +22,17 @@ Write = Callable[[str, TextIO], None]
 
 
 def log_chunks(
-    transport: Transport, path: str, stream: str, offset: int, attempt: int | None = None, deadline: float | None = None
+    transport: Transport,
+    path: str,
+    stream: str,
+    offset: int,
+    attempt: int | None = None,
+    deadline: float | None = None,
+    only: int | None = None,
 ) -> Iterator[dict[str, Any]]:
     """Yield the chunks of the log at a REST path, from `offset` to its current end, with their ``data`` as bytes."""
     while True:
-        query = {"stream": stream, "offset": offset, "attempt": attempt}
+        query = {"stream": stream, "offset": offset, "attempt": attempt, "of_attempt": only}
         chunk = transport.json("GET", path, query=query, deadline=deadline)
         chunk["data"] = base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
         yield chunk

@@ -35,18 +35,20 @@ def submit(
     each: Any,
     files: Mapping[str, PathLike | Iterable[PathLike]],
     deterministic: bool,
+    job: str | None,
     options: Mapping[str, Any],
 ) -> CommandJob:
     """Upload the inputs and submit the job. `files` has the paths of each flag. See `Client.run`."""
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
-    flags = [*_flags(options), *["--deterministic"] * deterministic]
+    flags = [*_flags(options), *["--deterministic"] * deterministic, *[f"--job={job}"] * bool(job)]
     for flag, paths in files.items():
         flags += [f"--{flag}={os.path.expanduser(path) if 'input' in flag else path}" for path in _paths(paths)]
     with tempfile.TemporaryDirectory(prefix="forge-") as folder:
         for number, axis in enumerate(_axes(each)):
             flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))
         status = _program.run(transport, ["run", "--detach", "-o", "json", *flags, "--", *argv])
-    return CommandJob(transport, json.loads(status))
+    submitted = json.loads(status)
+    return CommandJob(transport, transport.json("GET", f"/v1/jobs/{submitted['id']}") if job else submitted)
 
 
 def _paths(paths: PathLike | Iterable[PathLike]) -> list[str]:

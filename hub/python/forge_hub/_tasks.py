@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -13,16 +13,18 @@ from . import _blobs, _display
 from ._job import Job
 from ._output import log_chunks
 from ._transport import Transport
-from .errors import JobError, JobFailedError, NotFoundError, hints
+from .errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
 
 if TYPE_CHECKING:
     import pandas
+    from typing_extensions import Self
 
 T = TypeVar("T")
 
 #: How much of a failed task's stderr, and how many causes of failure, an exception quotes.
 STDERR_BYTES_MAX = 2000
 CAUSES_MAX = 5
+CANCELLED_TASKS_MAX = 4096
 #: What a terminal would interpret: sequences such as colours, and control characters other than tab and line feed.
 _CONTROL = re.compile(r"\x1b\[[0-?]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 #: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
@@ -45,6 +47,10 @@ class Task:
         The JSON object in the last line of its stdout, if there is one.
     cause, detail : str or None
         Why it failed, as a code such as ``timeout`` and as a sentence.
+    phase : str or None
+        ``assigned``, ``fetching``, ``running`` or ``delivering`` while it has an agent.
+    earlier_attempts : list of dict
+        Its last three attempts that did not finish it, each with its ``attempt``, ``agent``, ``reason`` and ``detail``.
     """
 
     task: int
@@ -59,6 +65,8 @@ class Task:
     cpu_ms: int | None = field(repr=False)
     peak_memory_bytes: int | None = field(repr=False)
     agent: str | None = field(repr=False)
+    phase: str | None = field(repr=False)
+    earlier_attempts: list[dict[str, Any]] = field(repr=False)
     _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
     _job: TaskJob[Any] = field(repr=False, compare=False)
 
@@ -75,9 +83,9 @@ class Task:
         """The paths of its output files, for `read`."""
         return list(self.digests)
 
-    def log(self, stream: Literal["stdout", "stderr"] = "stdout") -> str:
-        """Return what the task has printed so far."""
-        return self._job.log(self.task, stream)
+    def log(self, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
+        """Return what the task has printed so far, by default in its latest attempt."""
+        return self._job.log(self.task, stream, attempt)
 
     def read(self, path: str) -> bytes:
         """Return the contents of one of its output files, verified against its digest."""
@@ -133,16 +141,33 @@ class TaskJob(Job[T]):
         rows = self._transport.items(f"{self._path}/tasks", {"state": state})
         return TaskTable(self._task(row) for row in rows)
 
-    def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout") -> str:
+    def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
         """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
-        return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream)
+        return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream, only=attempt)
+
+    def close(self) -> Self:
+        """Close an open job, which then ends with its last task, and return it."""
+        self._status = self._transport.json("POST", f"{self._path}/close", body={})
+        return self
+
+    def cancel_tasks(self, tasks: Iterable[int]) -> None:
+        """Cancel some tasks or calls by number, while the others go on. Those that have finished keep their outcome."""
+        numbers = [int(task) for task in tasks]
+        for start in range(0, len(numbers), CANCELLED_TASKS_MAX):
+            try:
+                self._transport.request(
+                    "POST", f"{self._path}/tasks/cancel", body={"tasks": numbers[start : start + CANCELLED_TASKS_MAX]}
+                )
+            except ConflictError:
+                if not self.done():
+                    raise
 
     def _task(self, row: Mapping[str, Any]) -> Task:
-        plain = {name: row.get(name) for name in ("task", "params", "fields", *_COLUMNS)}
+        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", *_COLUMNS)}
         values: dict[str, Any] = plain | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
         }
-        return Task(**values, _job=self)
+        return Task(**values, earlier_attempts=row.get("earlier_attempts", []), _job=self)
 
     def _retry_request(self) -> dict[str, Any]:
         return {"failed_only": True}
@@ -166,9 +191,9 @@ class TaskJob(Job[T]):
         return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
 
 
-def _read_log(transport: Transport, path: str, stream: str, offset: int = 0) -> str:
+def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:
     text = bytearray()
-    for chunk in log_chunks(transport, path, stream, offset):
+    for chunk in log_chunks(transport, path, stream, offset, only=only):
         if chunk["restarted"]:
             text.clear()
         if chunk["omitted_bytes"]:

@@ -12,14 +12,14 @@ import struct
 import time
 from collections.abc import Iterator, Mapping
 from importlib.resources import files
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from . import _pickling
 from ._output import Output
 from ._progress import Watch
 from ._tasks import TaskJob
 from ._transport import Transport
-from .errors import AuthenticationError, CallError, JobError, hints
+from .errors import AuthenticationError, CallError, JobCancelledError, JobError, hints
 
 T = TypeVar("T")
 
@@ -28,9 +28,9 @@ SINGLE_CALL_LABEL = {"python-result": "value"}
 #: How often the state of a job and the output of its running tasks are read.
 REFRESH_SECONDS = 0.5
 
-_FRAME = struct.Struct("<IBBQ")
+_FRAME = struct.Struct("<IIBBQ")
 _RECORD = struct.Struct("<BQ")
-_WITHOUT_VALUE = 2
+_WITHOUT_VALUE, _CANCELLED = 2, 3
 _RETURNED, _RAISED = 0, 1
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
@@ -43,16 +43,6 @@ _EXCEPTION_FIXES = {
 }
 
 
-class Layout(NamedTuple):
-    """How a job's items are divided into tasks."""
-
-    items: int
-    batch_size: int
-
-    def of(self, task: int) -> range:
-        return range(task * self.batch_size, min((task + 1) * self.batch_size, self.items))
-
-
 class PythonJob(TaskJob[T]):
     """The job of `Client.submit`, whose result is the call's value, or of `Client.map_async`, whose result is a list.
 
@@ -60,13 +50,13 @@ class PythonJob(TaskJob[T]):
     """
 
     def __init__(
-        self, transport: Transport, status: Mapping[str, Any], layout: Layout | None = None, logs: bool = True
+        self, transport: Transport, status: Mapping[str, Any], count: int | None = None, logs: bool = True
     ) -> None:
         super().__init__(transport, status)
         self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
-        self._known_layout = layout
+        self._known_count = count
         #: Whether the job is known to belong to the project of the API key.
-        self._is_own = layout is not None
+        self._is_own = count is not None
         self._output = Output(transport, self.id, not self._is_single) if logs else None
         #: By item, in order of completion: its value, or its exception if it is in `_failed`.
         self._outcomes: dict[int, Any] = {}
@@ -145,21 +135,14 @@ class PythonJob(TaskJob[T]):
         self.status()
         super().delete()
 
-    def _error(self) -> JobError:
-        error = super()._error()
-        if error.code == "quota-exceeded" and (calls := self._layout().batch_size) > 1:
-            error.fixes.insert(0, f"each task makes {calls} calls, and reserves the price of all their time limits")
-        return error
-
     def _completed_since(self, position: int) -> list[int]:
         return list(itertools.islice(reversed(self._outcomes), len(self._outcomes) - position))[::-1]
 
-    def _layout(self) -> Layout:
-        """Return the layout, which is known once the job has a value or has ended."""
-        if self._known_layout is None:
-            status = self.status()
-            self._known_layout = Layout(status["metadata"].get("items", 0), status["request"]["spec"]["batch_size"])
-        return self._known_layout
+    def _count(self) -> int:
+        """Return the number of calls, which is known once no more values can follow."""
+        if self._known_count is None:
+            self._known_count = int(self.status()["metadata"].get("items", 0))
+        return self._known_count
 
     def _check_project(self) -> None:
         """Refuse the pickles of other projects, whose jobs an operator's key can read too."""
@@ -184,7 +167,7 @@ class PythonJob(TaskJob[T]):
         else:
             self._fail_the_rest(watch)
         watch.bar.unit = "call"
-        watch.bar.show(len(self._outcomes), self._known_layout.items if self._known_layout else 0, self._describe())
+        watch.bar.show(len(self._outcomes), self._known_count or self._status["progress"]["planned"], self._describe())
 
     def _look_at_running(self, watch: Watch) -> None:
         if time.monotonic() >= self._refreshed + REFRESH_SECONDS:
@@ -203,7 +186,7 @@ class PythonJob(TaskJob[T]):
         return "" if self._is_read else self._note
 
     def _fail_the_rest(self, watch: Watch) -> None:
-        items = self._layout().items
+        items = self._count()
         if len(self._outcomes) == items > 0 and not self._failed:
             # The hub records that a moment later, and a quick call should not have to wait for it.
             self._status["state"] = "succeeded"
@@ -217,30 +200,35 @@ class PythonJob(TaskJob[T]):
         self._is_read = True
 
     def _read_frames(self, page: memoryview, watch: Watch) -> None:
-        printed, without_value, offset = [], set(), 0
+        printed, offset = [], 0
+        without_value: set[int] = set()
         tracebacks: dict[int, list[str]] = {}
         while offset < len(page):
-            task, status, has_printed, size = _FRAME.unpack_from(page, offset)
+            task, count, status, has_printed, size = _FRAME.unpack_from(page, offset)
             offset += _FRAME.size + size
             if status == _WITHOUT_VALUE:
-                without_value.add(task)
+                without_value.update(range(task, task + count))
+            elif status == _CANCELLED:
+                self._fail(
+                    task, JobCancelledError(f"call {task} of job {self.id} was cancelled", "cancelled", job_id=self.id)
+                )
             else:
-                tracebacks[task] = self._read_records(self._layout().of(task), page[offset - size : offset])
+                tracebacks[task] = self._read_records(range(task, task + count), page[offset - size : offset])
             if has_printed:
                 printed.append(task)
         if without_value:
             for row in self._transport.items(f"{self._path}/tasks", _LATEST_FAILURES):
                 if row["task"] in without_value:
                     without_value.remove(row["task"])
-                    for item in self._layout().of(row["task"]):
-                        self._fail(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row))
+                    item = row["task"]
+                    self._fail(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row))
                 if not without_value:
                     break
         if printed and self._output:
             self._output.finish(printed, tracebacks, watch.bar.write)
 
     def _read_records(self, items: range, records: memoryview) -> list[str]:
-        """Add the outcomes of a task's calls, and return the tracebacks among them."""
+        """Add the outcomes of a frame's calls, and return the tracebacks among them."""
         tracebacks, offset = [], 0
         for item in items:
             try:
@@ -281,7 +269,7 @@ class PythonJob(TaskJob[T]):
 
     def _call_error(self, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
         fixes = hints(row or _REMEDIES.get(cause, {}))
-        if self._layout().items > 1:
+        if not self._is_single and self._known_count != 1:
             fixes.append(f'`hub.job("{self.id}").result(return_exceptions=True)` has the values of the other calls')
         subject = "the call" if self._is_single else f"call {item}"
         error = CallError(f"{subject} of job {self.id} {what}", cause, fixes, self.id)

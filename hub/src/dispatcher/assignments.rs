@@ -4,27 +4,30 @@
 
 use super::Dispatcher;
 use crate::handle::Hub;
-use crate::storage::blobs::Owner;
-use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
+use crate::storage::blobs::{Grant, Holder, Operation, Owner, UNREADABLE};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault, NoBlobs};
 use forge_projections::jobs::Stage;
-use forge_protocol::{Assign, BlobAccess, BlobGrant};
+use forge_protocol::{Assign, BlobAccess, BlobGrant, TaskTerms};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum number of jobs cached per session. An agent rarely works on more at once.
 const JOBS_MAX: usize = 8;
 /// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
+const CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The parts of a job needed to build assignments.
+/// The parts of a job, and of one of its stages, that are needed to build assignments.
 #[derive(Clone)]
 struct Job {
     submitted: Arc<JobSubmitted>,
-    stages: Vec<Stage>,
+    stage: Stage,
+    /// That of the stage.
+    spec: Arc<[u8]>,
     adapter: &'static dyn Adapter,
     has_tasks: bool,
 }
@@ -40,15 +43,18 @@ impl JobCache {
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
         let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
-        let mut resources = job.stage_of(lease.shard)?.demand.resources();
-        // A task that ran out of memory has been given more.
-        let memory = |world: &World| {
-            let demand = world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard);
-            Some(demand.required.mem_bytes_min)
+        let mut resources = job.stage.demand_of(lease.shard).resources();
+        let terms = |world: &World| {
+            let (work, job, task) = (world.scheduler.work(lease.job)?, world.jobs.get(lease.job)?, lease.shard);
+            // A task that ran out of memory has been given more.
+            resources.memory_bytes = work.demand(job, task).required.mem_bytes_min;
+            Some(TaskTerms {
+                batch_size: work.batch_of(task).count() as u32,
+                time_left: work.time_left(job, task)?,
+                checkpoint: work.checkpoint(task),
+            })
         };
-        if lease.attempt > 1 {
-            resources.memory_bytes = hub.read(memory).unwrap_or(resources.memory_bytes);
-        }
+        let task = if job.has_tasks { hub.read(terms) } else { None };
         let is_suspect = |world: &World| Some(world.scheduler.work(lease.job)?.retry(lease.shard)?.is_suspect());
         if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
             resources.cores = u32::MAX;
@@ -61,8 +67,9 @@ impl JobCache {
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
             resources,
+            task,
             may_hand_back: job.has_tasks && hub.read(is_prefetched) == Some(true),
-            payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
+            payload: job.adapter.payload(&job.spec, &plan, shard),
             blobs: job
                 .uses_blobs()
                 .then(|| blob_access(dispatcher, job, &plan, shard, Holder::Agent { agent, lease }))
@@ -82,22 +89,25 @@ impl JobCache {
         let (job, plan, shard) =
             self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
         let sizes = Sizes(hub, Owner::Job(job.submitted.project, lease.job));
-        let bits = job.adapter.check_blobs(&job.submitted.spec, &plan, shard, result, &sizes).ok()?;
+        let bits = job.adapter.check_blobs(&job.spec, &plan, shard, result, &sizes).ok()?;
         Some(Checks { bits })
     }
 
     /// Runs the adapter's fast checks on a result. Returns `None` in the same cases as [`JobCache::assign`].
     pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) = self.job(hub, lease)?;
-        let bits = job.adapter.check_result(&job.submitted.spec, &plan, shard, result);
+        let bits = job.adapter.check_result(&job.spec, &plan, shard, result);
         Some(Checks { bits })
     }
 
     /// Returns a lease's job, the plan it follows, and the shard's index within that plan.
     fn job(&mut self, hub: &Hub, lease: LeaseId) -> Option<(&Job, Cow<'_, [u8]>, ShardIndex)> {
-        let known = self.jobs.get(&lease.job).is_some_and(|j| j.stage_of(lease.shard).is_some());
+        let known = self
+            .jobs
+            .get(&lease.job)
+            .is_some_and(|j| (j.stage.shards.first..=j.stage.shards.last).contains(&lease.shard));
         if !known {
-            let job = Job::read(hub, lease.job)?;
+            let job = Job::read(hub, lease)?;
             if self.jobs.len() >= JOBS_MAX {
                 self.jobs.pop_first();
             }
@@ -111,7 +121,7 @@ impl JobCache {
         {
             return Some((job, Cow::Owned(rest), 0));
         }
-        let stage = job.stage_of(lease.shard)?;
+        let stage = &job.stage;
         Some((job, Cow::Borrowed(&stage.plan_body), stage.local(lease.shard)))
     }
 }
@@ -146,7 +156,7 @@ fn blob_access(
     holder: Holder,
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
-    let wanted = if job.has_tasks { Vec::new() } else { job.adapter.shard_blobs(&job.submitted.spec, plan, shard) };
+    let wanted = if job.has_tasks { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
@@ -160,7 +170,7 @@ fn blob_access(
     });
     nodes.sort_by_key(|(id, _)| *id != own);
     let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: own };
-    let uploads = job.adapter.shard_uploads(&job.submitted.spec, plan, shard);
+    let uploads = job.adapter.shard_uploads(&job.spec, plan, shard);
     let read = known.into_iter().map(|(digest, bytes)| {
         let query = blobs.sign(&grant(Operation::Get, bytes), &digest);
         BlobGrant { digest, bytes, query }
@@ -177,6 +187,7 @@ fn blob_access(
 }
 
 /// The checks on a result that need to read blobs.
+#[derive(Clone)]
 pub struct BlobChecks {
     job: Job,
     id: JobId,
@@ -187,9 +198,29 @@ pub struct BlobChecks {
 impl BlobChecks {
     /// Returns the checks for a checkpoint, whose cells form shard 0 of `plan`, or `None` if the job is gone or uses no
     /// blobs.
-    pub fn for_checkpoint(hub: &Hub, id: JobId, plan: Vec<u8>) -> Option<BlobChecks> {
-        let job = Job::read(hub, id).filter(Job::uses_blobs)?;
-        Some(BlobChecks { job, id, plan: plan.into(), shard: 0 })
+    pub fn for_checkpoint(hub: &Hub, lease: LeaseId, plan: Vec<u8>) -> Option<BlobChecks> {
+        let job = Job::read(hub, lease).filter(Job::uses_blobs)?;
+        Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0 })
+    }
+
+    /// Like [`BlobChecks::run`]. The result of a task waits out a failure of storage for as long as it has its lease.
+    ///
+    /// # Errors
+    /// As for that.
+    pub async fn run_for(
+        self,
+        dispatcher: Arc<Dispatcher>,
+        (agent, lease): (AgentId, LeaseId),
+        result: Vec<u8>,
+        checks: Checks,
+    ) -> Result<(Vec<u8>, Checks), Fault> {
+        let may_wait = || self.job.has_tasks && dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
+        loop {
+            match self.clone().run(dispatcher.clone(), result.clone(), checks).await {
+                Err(fault) if fault.code == UNREADABLE && may_wait() => tokio::time::sleep(CHECK_RETRY_DELAY).await,
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Runs the checks and adds their bits to `checks`.
@@ -204,7 +235,7 @@ impl BlobChecks {
     ) -> Result<(Vec<u8>, Checks), Fault> {
         let hub = &dispatcher.hub;
         let BlobChecks { job, id, plan, shard } = self;
-        let (spec, project) = (job.submitted.clone(), job.submitted.project);
+        let (spec, project) = (job.spec.clone(), job.submitted.project);
         let kept = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded them through another node, so catch up first.
         if !kept()? && hub.barrier().await.is_err() {
@@ -214,20 +245,22 @@ impl BlobChecks {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
         let (adapter, bytes) = (job.adapter, result.clone());
-        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec.spec, &plan, shard, &bytes, blobs);
+        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &bytes, blobs);
         let bits = super::checks::run(&dispatcher, (project, id), Digest::of(&result), check).await?;
         Ok((result, Checks { bits: checks.bits | bits }))
     }
 }
 
 impl Job {
-    fn read(hub: &Hub, id: JobId) -> Option<Job> {
+    fn read(hub: &Hub, lease: LeaseId) -> Option<Job> {
         hub.read(|world| {
-            let job = world.jobs.get(id)?;
+            let job = world.jobs.get(lease.job)?;
+            let stage = job.stage_of(lease.shard)?;
             let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
             Some(Job {
                 submitted: job.submitted.clone(),
-                stages: job.stages.clone(),
+                stage: stage.clone(),
+                spec: stage.spec(&job.submitted).into(),
                 adapter,
                 has_tasks: job.tasks.is_some(),
             })
@@ -242,13 +275,9 @@ impl Job {
     /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.
     fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> Result<bool, Fault> {
         let (owner, named) =
-            (Owner::Job(self.submitted.project, id), self.adapter.result_blobs(&self.submitted.spec, plan, result));
+            (Owner::Job(self.submitted.project, id), self.adapter.result_blobs(&self.spec, plan, result));
         let held =
             named.iter().try_fold(true, |all, digest| owner.bytes_of(hub, digest).map(|bytes| all && bytes.is_some()));
         held.map_err(|error| Fault::new(UNREADABLE, error.to_string()))
-    }
-
-    fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
-        self.stages.iter().find(|stage| (stage.shards.first..=stage.shards.last).contains(&shard))
     }
 }

@@ -46,7 +46,7 @@ pub async fn record(dispatcher: Arc<Dispatcher>, fact: CheckpointReceived) {
     else {
         return;
     };
-    if let Some(blob_checks) = BlobChecks::for_checkpoint(hub, lease.job, plan) {
+    if let Some(blob_checks) = BlobChecks::for_checkpoint(hub, lease, plan) {
         match blob_checks.run(dispatcher.clone(), fact.inline.clone(), fact.checks).await {
             Ok((_, checks)) if checks.bits == 0 => {}
             found => {

@@ -5,6 +5,7 @@ use super::router::{Registration, Sessions};
 use super::streams::ControlReader;
 use crate::handle::Hub;
 use forge_api::text;
+use forge_event::limits::LISTED_ATTEMPTS_MAX;
 use forge_event::*;
 use forge_network::{Connection, StreamSender};
 use forge_projections::{Command, CommandError, Rejection};
@@ -41,6 +42,9 @@ pub(super) async fn join<C: Connection>(
     connection: &C,
     key: &[u8; 32],
 ) -> Result<Joined<C>, CloseCode> {
+    if hub.is_stalled() {
+        return Err(CloseCode::Unavailable);
+    }
     let agent = agent_of_key(hub, key).await?;
     if hub.read(|world| world.verification.trust().is_removed(agent)) {
         return Err(CloseCode::Removed);
@@ -67,7 +71,18 @@ pub(super) async fn join<C: Connection>(
         check_for_copies(hub, &hello)?;
     }
     let crashed = if is_same_incarnation { hello.crashed.clone() } else { Vec::new() };
-    let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed }).await;
+    let held = hello
+        .held
+        .iter()
+        .copied()
+        .chain(hello.unacknowledged.iter().map(|(lease, _)| *lease))
+        .filter(|_| is_same_incarnation);
+    let held = hub.read(|world| {
+        held.filter(|lease| world.jobs.open(lease.job).is_some_and(|job| job.tasks.is_some()))
+            .take(LISTED_ATTEMPTS_MAX)
+            .collect()
+    });
+    let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed, held }).await;
     let index = match committed {
         Ok(committed) => committed.index,
         // The agent has been removed, but this node has not applied that yet.

@@ -87,7 +87,8 @@ impl Dispatcher {
         let (hub, sessions, stop) = (self.hub.clone(), self.sessions.clone(), stop.clone());
         let crashes = self.crashes.clone();
         tasks.spawn(async move {
-            let work = futures::future::join4(
+            let work = futures::future::join5(
+                router::shed_while_stalled(&hub, &sessions),
                 checks::report_crashes(&hub, &crashes),
                 router::route(&hub, &sessions),
                 observe::run(&hub, &sessions),

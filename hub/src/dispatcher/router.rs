@@ -19,6 +19,7 @@ use tokio::sync::{Notify, broadcast};
 
 /// Capacity of a session's event queue. On overflow, the session resynchronises from the state.
 const EVENTS_MAX: usize = 64;
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event for one session.
 #[derive(Debug)]
@@ -213,6 +214,17 @@ pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
         // Sessions pick up anything committed before the subscription from the state.
         sessions.notify_all(|| SessionEvent::Resync);
         route_while_any(hub, sessions, batches).await;
+    }
+}
+
+/// Has sessions check the state while this node is stalled, which closes them, so that their agents move to other
+/// nodes.
+pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
+    loop {
+        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+        if hub.is_stalled() {
+            sessions.notify_all(|| SessionEvent::Resync);
+        }
     }
 }
 

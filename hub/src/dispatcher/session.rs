@@ -268,7 +268,10 @@ impl<'a, C: Connection> Session<'a, C> {
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
-            Ok(AgentToHub::Report { load_permille, shards }) => self.handle_report(load_permille, shards),
+            Ok(AgentToHub::Report { load_permille, shards, attempts }) => {
+                self.handle_report(load_permille, shards, attempts)
+            }
+            Ok(AgentToHub::Salvaged { lease, bytes }) => self.handle_salvaged(lease, bytes),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),
             Ok(AgentToHub::Leaving) => self.machine.handle_leaving(),
@@ -337,6 +340,9 @@ impl<'a, C: Connection> Session<'a, C> {
 
     /// Reloads the live leases from the state, or closes the session if it is no longer the agent's current one.
     fn resync(&mut self) {
+        if self.hub.is_stalled() {
+            return self.end(CloseCode::Unavailable);
+        }
         let (who, place) = ((self.agent, self.epoch), (self.hub.node(), self.joined));
         let seen = self.hub.read(|world| resume::live_leases(world, who, place));
         match seen {

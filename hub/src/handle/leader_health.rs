@@ -6,6 +6,8 @@ use tokio::time::Instant;
 
 /// The leader is considered unreachable after this long without a confirmation.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(3);
+/// A node that has had no confirmation for this long sends its agents away, while they still have their leases.
+const STALLED_AFTER: Duration = Duration::from_secs(7);
 /// How long a starting node looks for a leader before concluding that there is none.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
@@ -33,5 +35,10 @@ impl LeaderHealth {
 
     pub(super) fn is_lost(&self) -> bool {
         self.monitored_since.get().is_some_and(|since| since.elapsed() > STARTUP_GRACE) && !self.is_healthy()
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        let confirmed_at = *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        self.monitored_since.get().is_some_and(|since| confirmed_at.unwrap_or(*since).elapsed() > STALLED_AFTER)
     }
 }

@@ -251,6 +251,11 @@ impl Hub {
         self.leader().filter(|_| self.0.leader_health.is_healthy())
     }
 
+    /// Returns whether this node has stopped following the log, while others may be going on.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.0.leader_health.is_stalled() && self.read(|world| world.cluster.members().nth(1).is_some())
+    }
+
     pub(crate) fn leader_health(&self) -> &LeaderHealth {
         &self.0.leader_health
     }

@@ -71,6 +71,7 @@ pub(super) fn with_adapter<R>(
         let state = w.jobs.get(job)?;
         let stages = state
             .valid_stages()
+            .filter(|_| state.tasks.is_none())
             .map(|(number, stage)| (stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
         Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
     });
@@ -83,7 +84,7 @@ pub(super) fn with_adapter<R>(
     let mut accumulators = Vec::new();
     for (stage, accumulator) in &stages {
         let decoded = accumulator.as_ref().and_then(|stored| {
-            stored.merged(|bytes| adapter.decode_accumulator(&submitted.spec, &stage.plan_body, bytes))
+            stored.merged(|bytes| adapter.reducer()?.decode_accumulator(&submitted.spec, &stage.plan_body, bytes))
         });
         accumulators.push(decoded.ok_or(EffectFailure::JobUnreadable)?);
     }

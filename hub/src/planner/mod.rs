@@ -8,6 +8,8 @@ mod plan;
 mod reduce;
 mod task;
 
+pub(crate) use inputs::provided_files;
+
 use crate::budget::Budget;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;

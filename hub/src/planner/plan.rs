@@ -19,9 +19,13 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
     let hints = PlanHints { shard_cells, slots };
     let after = context.hub.read(|w| w.jobs.get(job).filter(|_| stage == 0).map(|job| job.submitted.after.clone()));
     let plan = with_adapter(context, job, |adapter, past, blobs| {
-        Ok(match &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?[..] {
-            [] => adapter.plan(past, hints, blobs),
-            files => adapter.plan_with_files(past.spec, hints, files, blobs),
+        Ok(match adapter.tasks() {
+            None => adapter.plan(past, hints, blobs),
+            Some(tasks) => tasks.plan_with_files(
+                past.spec,
+                &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?,
+                blobs,
+            ),
         }?)
     })?;
     let shards = shards(&plan, first)?;

@@ -8,8 +8,7 @@ use super::group_results;
 use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
-use forge_projections::RULES_VERSION;
-use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Rejection, World};
+use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -422,9 +421,9 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
             let invite = Some(invite.index);
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
-        Command::Join { agent, node, slots, capabilities, crashed } => {
+        Command::Join { agent, node, slots, capabilities, crashed, held } => {
             let epoch = head.agents.get(agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
-            Ok(AgentJoined { agent, node, epoch, slots, capabilities, crashed }.into())
+            Ok(AgentJoined { agent, node, epoch, slots, capabilities, crashed, held }.into())
         }
         Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {
             Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code }.into())

@@ -11,12 +11,10 @@ use forge_hub::storage::history::{self, History, IndexKey, Search};
 use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};
-use forge_network::Identity;
-use forge_network::{Link, LinkKind, Transport};
+use forge_network::{Identity, Link, LinkKind, Transport};
 use forge_projections::genesis::{Genesis, first_batch};
-use forge_projections::job_of;
 use forge_projections::jobs::JobState;
-use forge_projections::{Command, CommandError, Delivery, NotAccepting, Rejection};
+use forge_projections::{Command, CommandError, Delivery, NotAccepting, Rejection, job_of};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use memory::MemoryLog;
@@ -118,7 +116,7 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
         scratch_bytes: 100 << 30,
         ..Capabilities::default()
     };
-    let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities, crashed: Vec::new() };
+    let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities, crashed: Vec::new(), held: Vec::new() };
     hub.command(join).await.expect("join");
     (agent, 1)
 }

@@ -80,6 +80,8 @@ pub struct Capabilities {
     /// The kinds of job that the agent accepts; empty means all. Sorted and deduplicated.
     pub kinds: Vec<String>,
     pub commands: CommandConsent,
+    /// How much longer the agent will run, counted from the start of its session, if it has a time limit.
+    pub time_left: Option<crate::DurationMs>,
 }
 
 /// Whose own programs an agent's owner lets it run, and on what terms. The default is nobody's.
@@ -118,6 +120,8 @@ pub struct AgentJoined {
     pub capabilities: Capabilities,
     /// The shards that were running when the agent's previous process crashed, in ascending order.
     pub crashed: Vec<LeaseId>,
+    /// The tasks that it has kept working on. It gets back those that it has lost, unless another agent has them.
+    pub held: Vec<LeaseId>,
 }
 
 /// The agent is shutting down, and wants no more work in this session.

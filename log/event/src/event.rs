@@ -170,6 +170,12 @@ events! {
     PayoutRequested Fact(AgentsAdmin) "payout.requested",
     PayoutConfirmed Fact(ClusterAdmin) "payout.confirmed",
     PayoutReturned Fact(ClusterAdmin) "payout.returned",
+
+    TasksAdded Fact(JobsWrite) "tasks.added" boxed (job),
+    TasksCancelRequested Fact(JobsWrite) "tasks.cancel_requested" (job),
+    TasksCancelled Decision "tasks.cancelled" (job),
+    AttemptsObserved Fact "attempts.observed",
+    AttemptSalvaged Fact "attempt.salvaged" (job),
 }
 
 impl Event {
@@ -182,6 +188,8 @@ impl Event {
             Event::ShardRequeued(e) => e.shards.is_canonical(),
             Event::ShardAbandoned(e) => e.shards.is_canonical(),
             Event::ShardSkipped(e) => e.shards.is_canonical(),
+            Event::TasksCancelRequested(e) => e.tasks.is_canonical(),
+            Event::TasksCancelled(e) => e.tasks.is_canonical(),
             Event::LeaseExpired(e) => e.shards.is_canonical(),
             Event::LeaseRevoked(e) => e.shards.is_canonical(),
             Event::ResultAccepted(e) => e.shards.is_canonical(),

@@ -44,6 +44,8 @@ pub enum Failure {
     Tasks { failed: u64, unfinished: u64, total: u64 },
     /// The first `tried` tasks were abandoned before any task had a result.
     TasksNotStarted { tried: u32, unfinished: u64, last: Abandonment },
+    /// No known agent has the resources that this task takes from its row.
+    TaskTooLarge(ShardIndex, crate::Resources),
 }
 
 crate::named! {
@@ -122,6 +124,7 @@ impl Failure {
             Failure::Deadline(_) => "deadline-exceeded",
             Failure::Dependency { .. } => "dependency-failed",
             Failure::NoPrice(_) => "no-price",
+            Failure::TaskTooLarge(..) => "unschedulable",
             Failure::Credits { .. } => "quota-exceeded",
             Failure::AccumulatorQuota { .. } => "accumulator-budget-exceeded",
             Failure::Effect(_, failure) => failure.code(),

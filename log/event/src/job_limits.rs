@@ -14,6 +14,7 @@ named! {
         MaxCredits = "max_credits",
         Deadline = "deadline",
         MaxAttempts = "max_attempts",
+        MaxConcurrency = "max_concurrency",
     }
 }
 
@@ -33,6 +34,7 @@ impl JobLimit {
             JobLimit::MaxCredits => (MicroCredits, "Spending limit; completed work is still charged."),
             JobLimit::Deadline => (Milliseconds, "Fail if not finished this long after submission."),
             JobLimit::MaxAttempts => (Count(1..=100), "Attempts per shard or task when agents fail, by default 5."),
+            JobLimit::MaxConcurrency => (Count(1..=1_000_000), "Run at most this many tasks or shards at a time."),
         }
     }
 

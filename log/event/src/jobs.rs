@@ -85,6 +85,8 @@ pub struct JobSubmitted {
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
     pub reuses: Option<Reuse>,
+    /// Whether tasks can be added until [`JobChange::Closed`].
+    pub is_open: bool,
 }
 
 /// An earlier job with the same tasks. Those that succeeded there do not run again.
@@ -122,6 +124,8 @@ pub enum JobChange {
     Limit(JobLimit, Option<u128>),
     /// A paused job receives no new leases, except for spot checks.
     Paused(bool),
+    /// No more tasks can be added, so the job ends with its last one.
+    Closed,
 }
 
 impl JobChange {
@@ -132,6 +136,7 @@ impl JobChange {
             JobChange::Label(name, _) => (1, name),
             JobChange::Priority(_) => (2, ""),
             JobChange::Limit(limit, _) => (3 + *limit as u8, ""),
+            JobChange::Closed => (u8::MAX - 1, ""),
             JobChange::Paused(_) => (u8::MAX, ""),
         }
     }

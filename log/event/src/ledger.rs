@@ -54,6 +54,16 @@ named! {
         SpotCheck = "spot_check",
         /// A result that replaces one for which the job has already paid. The verification budget pays for it.
         Rerun = "rerun",
+        /// The time for which a task ran before its client cancelled it or ran out of credits. There is nothing to
+        /// sign.
+        Stopped = "stopped",
+    }
+}
+
+impl Purpose {
+    /// Whether the job pays, as opposed to the verification budget.
+    pub fn is_charged(self) -> bool {
+        matches!(self, Purpose::Result | Purpose::Stopped)
     }
 }
 

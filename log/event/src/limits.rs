@@ -30,3 +30,10 @@ pub const DEPENDENCIES_MAX: usize = 1024;
 pub const LABELS_MAX: usize = 64;
 /// Maximum number of entries in a list of regions or software.
 pub const WORDS_MAX: usize = 64;
+
+/// Maximum number of tasks that one request cancels.
+pub const CANCELLED_TASKS_MAX: u64 = 4096;
+/// Maximum number of attempts that an agent lists in `agent.joined` or `attempts.observed`.
+pub const LISTED_ATTEMPTS_MAX: usize = 1024;
+/// Maximum size of the result in `attempt.salvaged`, which only says where the logs are.
+pub const SALVAGED_BYTES_MAX: usize = 512;

@@ -37,6 +37,8 @@ pub struct ShardAssigned {
     pub role: Role,
     /// The end of the first term. Renewals extend it.
     pub deadline: Timestamp,
+    /// Each lease is for this many consecutive shards, starting with the one that names it. Only tasks are batched.
+    pub batch_size: u32,
 }
 
 /// An agent is still working on leases that are past half of their term, so they get a new one.
@@ -63,9 +65,12 @@ named! {
         Lost = "lost",
         /// Another attempt finished the shard first.
         Raced = "raced",
+        /// The job has ended, or the task is being cancelled.
         Cancelled = "cancelled",
         /// The project or the agent's owner withdrew their consent to the task.
         Disallowed = "disallowed",
+        /// The job has no credits left for the task.
+        Unfunded = "unfunded",
     }
 }
 
@@ -137,13 +142,28 @@ named! {
         OutOfMemory = "out-of-memory",
         /// The agent reported [`ShardReportedFailed::NOT_STARTED_IN_TIME`].
         HandedBack = "handed-back",
+        /// The task was stopped because its agent was shutting down.
+        Preempted = "preempted",
+        /// The task saved its state, from which the next attempt goes on.
+        Checkpointed = "checkpointed",
+        /// See [`RevokeReason::Cancelled`].
+        Cancelled = "cancelled",
+        /// See [`RevokeReason::Unfunded`].
+        Unfunded = "unfunded",
     }
 }
 
 impl RequeueReason {
-    /// Whether the attempt produced a signed result, which says that the task's program failed.
-    pub fn follows_failed_task(self) -> bool {
-        matches!(self, RequeueReason::TaskFailed | RequeueReason::OutOfMemory)
+    /// Whether the attempt produced an accepted result, which is not its task's last.
+    pub fn follows_result(self) -> bool {
+        use RequeueReason::*;
+        matches!(self, TaskFailed | OutOfMemory | Preempted | Checkpointed)
+    }
+
+    /// Whether the attempt was stopped on purpose, which says nothing about its task or its agent.
+    pub fn is_planned_stop(self) -> bool {
+        use RequeueReason::*;
+        matches!(self, Preempted | Checkpointed | Cancelled | Unfunded)
     }
 
     /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.

@@ -23,7 +23,7 @@ use miniz_oxide::inflate::decompress_to_vec_with_limit;
 use std::io;
 use std::sync::Arc;
 
-const SEGMENT_VERSION: u8 = 6;
+const SEGMENT_VERSION: u8 = 7;
 const BLOCK_VERSION: u8 = 1;
 /// A block ends with the batch that takes its uncompressed size to this.
 const BLOCK_BYTES: usize = 64 * 1024;

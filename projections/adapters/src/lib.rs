@@ -100,13 +100,20 @@ pub fn has_tasks(kind: &str) -> bool {
     TASK_KINDS.contains(&kind)
 }
 
-/// Returns the tasks of a job, given its canonical spec and the body of its plan, or `None` if its kind has none.
-pub fn tasks_of(kind: &str, spec: &[u8], plan: &[u8]) -> Option<command::Tasks> {
-    match kind {
-        command::KIND => command::Tasks::of(spec, plan),
-        python::KIND => python::tasks(plan),
-        _ => None,
-    }
+/// Returns the tasks of a job, or `None` if it has not been planned or its kind has none.
+pub fn tasks_of(job: &forge_projections::jobs::Job) -> Option<command::TaskList> {
+    use command::{TaskList, Tasks};
+    let plans = match job.submitted.kind.as_str() {
+        _ if job.stages.is_empty() => return None,
+        command::KIND => job
+            .stages
+            .iter()
+            .map(|stage| Tasks::of(stage.spec(&job.submitted), &stage.plan_body))
+            .collect::<Option<_>>()?,
+        python::KIND => alloc::vec![Tasks::numbered(job.shard_count, "item")],
+        _ => return None,
+    };
+    Some(TaskList::new(plans, job.submitted.is_open))
 }
 
 /// The adapters built into this binary.

@@ -24,7 +24,11 @@ pub struct ExecutionPolicy {
     pub allows_speculation: bool,
     /// The software that an agent must have, in ascending order.
     pub software: Vec<String>,
-    /// Set if each shard is a task.
+    /// Set if the shards run the client's own code.
+    pub consent: Option<Consent>,
+    /// Set if they are paid by the time that they take, and not by a cost model.
+    pub metering: Option<Metering>,
+    /// Set if the kind has a [`TaskAdapter`](super::TaskAdapter).
     pub tasks: Option<TaskPolicy>,
 }
 
@@ -34,17 +38,14 @@ impl ExecutionPolicy {
         reproducibility: Reproducibility::BitExact,
         allows_speculation: true,
         software: Vec::new(),
+        consent: None,
+        metering: None,
         tasks: None,
     };
 
-    /// Returns the policy for a client's own program. Only one that `is_deterministic` may run twice at once.
-    pub const fn of_tasks(tasks: TaskPolicy, is_deterministic: bool) -> ExecutionPolicy {
-        ExecutionPolicy {
-            reproducibility: Reproducibility::Never,
-            allows_speculation: is_deterministic,
-            software: Vec::new(),
-            tasks: Some(tasks),
-        }
+    /// Returns whether results are spot-checked, can be recalled, and bear on their agent's trust level.
+    pub fn is_verifiable(&self) -> bool {
+        self.reproducibility != Reproducibility::Never
     }
 
     pub fn is_bit_exact(&self) -> bool {
@@ -52,15 +53,26 @@ impl ExecutionPolicy {
     }
 }
 
-/// The limits of a job whose shards are *tasks*: runs of the client's own program.
+/// What both the project and an agent's owner have to allow.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Consent {
+    pub network: bool,
+}
+
+/// How long a metered shard may run, and so be charged for.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Metering {
+    pub time_limit: DurationMs,
+    /// The time that it gets on top of that, between SIGTERM and SIGKILL.
+    pub grace_period: DurationMs,
+}
+
+/// When a task's outcome is final.
 ///
-/// Such a job has one stage. Its tasks run only with the consent of both sides, are paid by the time they take, and are
-/// never spot-checked or recalled. Each one fails alone and leaves a [`TaskRow`](crate::TaskRow), and the job keeps every
-/// blob that it wrote, however it ends.
+/// Each task fails alone and leaves a [`TaskRow`](crate::TaskRow), and its job keeps what it wrote however the job
+/// ends.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskPolicy {
-    /// How long one attempt may run.
-    pub time_limit: DurationMs,
     /// How often a task that failed is run again.
     pub retries: u16,
     /// The job stops once this many tasks have failed. At least 1.
@@ -68,24 +80,6 @@ pub struct TaskPolicy {
     /// A task that runs out of memory is run again with twice as much, up to this many bytes. Those attempts do not count
     /// as `retries`.
     pub max_memory_bytes: Option<u64>,
-    /// Whether tasks need the network.
-    pub network: bool,
-}
-
-/// How a task's program ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum TaskVerdict {
-    #[default]
-    Succeeded,
-    /// It failed for any reason other than memory.
-    Failed,
-    OutOfMemory,
-}
-
-/// What the rules need to know about a task's result.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct TaskOutcome {
-    pub verdict: TaskVerdict,
-    /// How long the task ran, according to its agent.
-    pub duration: DurationMs,
+    /// How many short tasks may share a lease. At least 1.
+    pub batch_size_max: u32,
 }

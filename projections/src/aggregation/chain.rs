@@ -26,6 +26,8 @@ pub enum Outcome {
     Accepted,
     /// Accepted as a spot check of another agent's result. It is paid for but not folded.
     AcceptedSpotCheck,
+    /// Accepted as the outcome of tasks, which stands at once. Only the payment depends on the signature.
+    AcceptedTasks,
     Rejected(ResultRejection),
     /// Accepted, but then not signed in time.
     Voided,
@@ -34,13 +36,15 @@ pub enum Outcome {
 impl Outcome {
     /// Returns whether the result was accepted, as work or as a spot check.
     pub fn is_accepted(self) -> bool {
-        matches!(self, Outcome::Accepted | Outcome::AcceptedSpotCheck)
+        matches!(self, Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::AcceptedTasks)
     }
 
     /// Returns the outcome as it is reported to the agent.
     pub fn reported(self) -> ResultOutcome {
         match self {
-            Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::Undecided => ResultOutcome::Accepted,
+            Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::AcceptedTasks | Outcome::Undecided => {
+                ResultOutcome::Accepted
+            }
             Outcome::Rejected(code) => ResultOutcome::Rejected(code),
             Outcome::Voided => ResultOutcome::Voided,
         }

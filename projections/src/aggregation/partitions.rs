@@ -160,8 +160,6 @@ impl Accumulators {
     /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
     pub(crate) fn add_stage(&mut self, project: ProjectId, id: StageId, stage: BoundStage<'_>, free_bytes: u64) {
         let each = if stage.adapter.accumulators_are_small() { 0 } else { stage.stage.accumulator_bytes };
-        // Tasks are never recalled, and a partition's list of shards would grow with every one that finishes.
-        let free_bytes = if stage.adapter.policy(stage.spec).tasks.is_some() { 0 } else { free_bytes };
         let reserved = self.reserved_bytes.get_or_default(project);
         let (partition_count, reserved_bytes) =
             partitioning(free_bytes.saturating_sub(*reserved), stage.stage.shards.count(), each);

@@ -1,13 +1,12 @@
 //! Explains the state of a job.
 
-use super::Explainer;
-use super::{Cost, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
+use super::{Cost, Explainer, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
 use crate::jobs::{Job, JobState};
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Phase, *};
 
 impl Explainer<'_> {
     /// Returns `None` if the job does not exist. `sees_agents` allows naming agents.
@@ -18,7 +17,7 @@ impl Explainer<'_> {
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
-        if job.tasks.is_some() && job.ended.is_none() {
+        if job.metering.is_some() && job.ended.is_none() {
             let (planned, max) = (job.hold?.amount, job.submitted.limits.max_credits());
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
         }
@@ -32,7 +31,7 @@ impl Explainer<'_> {
         // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
         let is_final = job.ended.is_some() || job.is_single_stage();
         let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits() };
-        Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.tasks.is_some() })
+        Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.metering.is_some() })
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
@@ -145,7 +144,6 @@ impl Explainer<'_> {
                 let missing = self.missing_credits(id, job);
                 why.suggestions.extend(missing.map(|amount| Remedy::AddCredits { project, amount, has_next_stage }));
                 why.suggestions.extend(self.higher_limit(id, job));
-                why.suggestions.extend((job.tasks.is_some() && job.hold.is_none()).then_some(Remedy::ShortenTimeLimit));
                 why
             }
             Ok(_) if first != Some(id) => {
@@ -179,11 +177,16 @@ impl Explainer<'_> {
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         let work = self.scheduler.work(id).expect("an admitted, open job has work");
         let (leased, unit) = (job.running_count(), unit_of(job));
+        let in_phase = |phase| self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == phase).count();
+        let phases = match [Phase::Fetching, Phase::Delivering].map(in_phase) {
+            [0, 0] => String::new(),
+            [fetching, delivering] => format!(" ({fetching} fetching inputs, {delivering} delivering)"),
+        };
         if let Some(shard) = work.next_shard() {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
             if leased > 0 {
                 let count = if leased == 1 { format!("1 {unit} is") } else { format!("{leased} {unit}s are") };
-                why.headline = format!("{count} running; {id}.{shard} is next. {}", why.headline);
+                why.headline = format!("{count} running{phases}; {id}.{shard} is next. {}", why.headline);
             }
             return why;
         }
@@ -191,9 +194,18 @@ impl Explainer<'_> {
             let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);
             let count = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
-            return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running"));
+            return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running{phases}"));
         }
         let left = job.shard_count - job.folded_count;
+        if job.accepts_tasks && left == 0 {
+            let mut why = Why::new(
+                Reason::AwaitingTasks,
+                job.updated,
+                "All tasks so far have finished, and the job is open for more",
+            );
+            why.suggestions.push(Remedy::Close(id));
+            return why;
+        }
         Why::new(
             Reason::AwaitingSignature,
             None,

@@ -53,6 +53,9 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::TooManyRetries { count, limit } => {
             format!("{count} shards are being retried, which exceeds the limit of {limit}")
         }
+        Failure::TaskTooLarge(task, needs) => {
+            format!("task {task} needs {}, which no agent has", super::describe(*needs))
+        }
         Failure::Tasks { total: 1, .. } => "the task failed".into(),
         Failure::Tasks { failed, unfinished: 0, total } => format!("{failed} of {total} tasks failed"),
         Failure::Tasks { failed, unfinished, total } => {
@@ -81,7 +84,7 @@ fn of_credits(id: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit
         Expense::Job => format!("the job may cost up to {cost} credits, but {why}"),
         Expense::NextStage => format!("the job's next stage may cost up to {cost} credits, but {why}"),
         Expense::PlannedStages => format!("the stages planned so far may cost up to {cost} credits, but {why}"),
-        Expense::Task => format!("each running task reserves {cost} credits, the price of its time limit, but {why}"),
+        Expense::Task => format!("its next task needs {cost} credits to start, but {why}"),
     }
 }
 

@@ -54,6 +54,10 @@ named! {
         NoFreeSlot = "no-free-slot",
         /// The project has reached its quota of running shards.
         ProjectLimit = "project-limit",
+        /// The job is running as many tasks or shards as its `max_concurrency` allows.
+        ConcurrencyLimit = "concurrency-limit",
+        /// The job is open, and all of its tasks so far have finished.
+        AwaitingTasks = "awaiting-tasks",
         /// Other projects are ahead in the queue.
         BehindOtherProjects = "behind-other-projects",
         /// Other jobs of the same project are ahead in the queue.

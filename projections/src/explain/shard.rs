@@ -2,6 +2,7 @@
 
 use super::{AgentVerdict, Cost, Explanation, Reason, Remedy, Verdict, Why, describe, time_left, unit_of};
 use crate::agents::Agent;
+use forge_event::Phase;
 
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
@@ -21,14 +22,16 @@ impl Explainer<'_> {
             return None;
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
-        let charge = match job.tasks {
-            Some(tasks) => self.ledger.task_charge(job, tasks.time_limit),
+        let charge = match job.time_limit(id.shard) {
+            Some(limit) => {
+                self.ledger.price_of(job).map(|price| price.of_task(job.demand(id.shard).resources().cores, limit))
+            }
             None => {
                 let rates = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard));
                 rates.keys().next().map(|rate| Credits(rate.of(1)))
             }
         };
-        let is_metered = job.tasks.is_some();
+        let is_metered = job.metering.is_some();
         let cost = charge.map(|price| Cost { charged: None, planned: price, max: Some(price), is_metered });
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
@@ -44,8 +47,9 @@ impl Explainer<'_> {
             return spot_check
                 .map_or_else(|| self.why_done(id), |spot_check| ("verifying", self.why_spot_checked(id, spot_check)));
         }
-        if let Some((agent, grant)) = self.grant_of(id) {
-            return ("running", self.why_leased(agent, id.shard, grant, sees_agents));
+        let first = work.batch_of(id.shard).first;
+        if let Some((agent, grant)) = self.grant_of(ShardId { shard: first, ..id }) {
+            return ("running", self.why_leased(agent, first, grant, sees_agents));
         }
         let mut why = self.why_pending(id, job, work, sees_agents);
         if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
@@ -66,10 +70,16 @@ impl Explainer<'_> {
             Resources::NONE => String::new(),
             reserved => format!(", with {} reserved", describe(reserved)),
         };
+        let doing = match self.scheduler.attempts().phase(lease) {
+            Phase::Assigned => "leased to",
+            Phase::Fetching => "fetching its inputs on",
+            Phase::Running => "running on",
+            Phase::Delivering => "delivering its result from",
+        };
         let headline = match self.agents[agent].session {
             None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
             Some(_) => format!(
-                "Attempt {} is leased to {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
+                "Attempt {} is {doing} {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
                 grant.attempt,
                 unit_of(&self.jobs[grant.job]),
                 time_left(self.at, self.cluster.time_of(grant.limit))
@@ -123,6 +133,9 @@ impl Explainer<'_> {
         }
         if job.is_starved {
             return self.why_unpaid(id.job, job);
+        }
+        if job.concurrency_room() == Some(0) {
+            return Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`");
         }
         let retry = work.retry(id.shard).filter(|r| r.pending);
         let unassigned = work.unassigned.iter().find(|f| f.next <= id.shard && id.shard <= f.last);

@@ -1,8 +1,7 @@
 //! Waiting reasons for many jobs at once, at the cost of a few lookups per job.
 
-use super::Explainer;
-use super::Reason;
 use super::funnel::Funnel;
+use super::{Explainer, Reason};
 use crate::demand::Demand;
 use crate::jobs::{Job, JobState};
 use crate::rules::reservation;
@@ -29,7 +28,7 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 15] = [
+pub const JOB_WAITING_REASONS: [Reason; 17] = [
     Reason::Planning,
     Reason::WaitingForDependencies,
     Reason::WaitingForCredits,
@@ -41,6 +40,8 @@ pub const JOB_WAITING_REASONS: [Reason; 15] = [
     Reason::AllAgentsDraining,
     Reason::NoFreeSlot,
     Reason::ProjectLimit,
+    Reason::ConcurrencyLimit,
+    Reason::AwaitingTasks,
     Reason::BehindOtherProjects,
     Reason::BehindOtherJobs,
     Reason::Paused,
@@ -75,6 +76,9 @@ impl WaitingReasons<'_> {
             return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
         }
         let work = world.scheduler.work(id).filter(|_| !job.is_complete())?;
+        if job.accepts_tasks && job.folded_count == job.shard_count {
+            return Some(Reason::AwaitingTasks);
+        }
         self.of_next_shard(id, job, work)
     }
 
@@ -82,6 +86,9 @@ impl WaitingReasons<'_> {
         let world = self.world;
         let retry = work.pending_retries().next().map(|(_, retry)| retry);
         let required = &*work.demand(job, work.next_shard()?);
+        if job.concurrency_room() == Some(0) {
+            return Some(Reason::ConcurrencyLimit);
+        }
         if retry.is_some_and(|retry| retry.ready_at > world.at) {
             return Some(Reason::BackingOff);
         }

@@ -166,6 +166,7 @@ event_data! { |e, cx|
     AgentJoined "agent.joined" {
         node: String, epoch: Epoch, slots: u32, capabilities: Capabilities,
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
+        held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }
     AgentDraining "agent.draining" { epoch: Epoch }
     AgentDrained "agent.drained" { agent: String, reason: Option<String> }
@@ -243,7 +244,7 @@ event_data! { |e, cx|
     StagesCompared "stages.compared" { changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
-        agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String,
+        agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String, batch_size: u32,
     }
     ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
     ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
@@ -258,6 +259,15 @@ event_data! { |e, cx|
     }
     AttemptLogged "attempt.logged" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
+    }
+    TasksAdded "tasks.added" {
+        count: u32, spec: Value = serde_json::from_slice(&e.spec).unwrap_or_default(), plan_body: String = hex(&e.plan_body),
+    }
+    TasksCancelRequested "tasks.cancel_requested" { tasks: Runs }
+    TasksCancelled "tasks.cancelled" { tasks: Runs }
+    AttemptsObserved "attempts.observed" { epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect() }
+    AttemptSalvaged "attempt.salvaged" {
+        agent: String, shard: ShardIndex, attempt: AttemptNumber, result: String = hex(&e.result),
     }
     LeasesRenewed "leases.renewed" { epoch: Epoch, grants: Vec<EventIndex> }
     LeaseExpired "lease.expired" { agent: String, shards: Runs, attempt: AttemptNumber }
@@ -426,4 +436,8 @@ impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
     fn export(&self) -> Vec<T> {
         self.iter().map(S::export).collect()
     }
+}
+
+fn attempt_status(AttemptStatus { lease, phase, ran, batch_size }: &AttemptStatus) -> Value {
+    serde_json::json!({"lease": lease.to_string(), "phase": phase, "ran_ms": ran.0, "batch_size": batch_size})
 }

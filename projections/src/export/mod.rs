@@ -161,6 +161,7 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::AgentForgotten(e) => e.agent.to_string(),
         Event::ProviderSuspended(e) => e.provider.to_string(),
         Event::LeasesRenewed(e) => e.agent.to_string(),
+        Event::AttemptsObserved(e) => e.agent.to_string(),
         Event::AgentLost(e) => e.agent.to_string(),
         Event::TrustLevelRequested(e) => e.agent.to_string(),
         Event::AgentProvenWrong(e) => e.agent.to_string(),

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 pub fn canonical_request(e: &JobSubmitted) -> String {
     let limits = JobLimit::ALL.map(|limit| (limit.name(), amount(limit, e.limits.get(limit))));
     let o = Object::new().json("spec", &String::from_utf8_lossy(&e.spec));
-    fields!(fields!(o, e, shard_cells requirements).object("limits", limits), e, priority allow_wait).end()
+    let o = fields!(fields!(o, e, shard_cells requirements).object("limits", limits), e, priority allow_wait);
+    if e.is_open { o.field("open", true) } else { o }.end()
 }
 
 /// Renders the amount of a limit the way clients write it: `"2.500000"`, `"300s"`, `"1500ms"`, `5`.
@@ -38,6 +39,7 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
         JobChange::Label(name, value) => (format!("label.{name}"), json!(value)),
         JobChange::Priority(priority) => ("priority".into(), json!(priority)),
         JobChange::Limit(limit, new) => (format!("limits.{limit}"), amount(*limit, *new)),
+        JobChange::Closed => ("open".into(), json!(false)),
         JobChange::Paused(is_paused) => ("paused".into(), json!(is_paused)),
     };
     changes.iter().map(entry).collect()

@@ -1,9 +1,10 @@
 //! State transitions of jobs.
 
 use super::dependencies::Unmet;
-use super::{Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage, TaskTimes};
+use super::{Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RowOutcome, RunningEffect, Stage, TaskRow, TaskTimes};
 use crate::adapter::Adapter;
 use crate::cluster::Now;
+use crate::demand::Demand;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -27,8 +28,11 @@ pub(crate) enum Progress {
     Unfolded,
     /// Shards with recalled results were queued again.
     Requeued,
-    /// Started shards were given up without a result: they are abandoned tasks, or their stage will be discarded.
+    /// Started shards were given up without a result, because their stage will be discarded.
     Skipped,
+    /// Tasks need no further attempt, although they have no result of their own: they were in a batch, abandoned or
+    /// cancelled.
+    Settled { were_started: bool },
 }
 
 impl ProjectLoad {
@@ -102,10 +106,16 @@ impl Jobs {
             by,
             is_reproducible: policy.is_bit_exact(),
             allows_speculation: policy.allows_speculation,
+            is_verifiable: policy.is_verifiable(),
+            consent: policy.consent,
+            metering: policy.metering,
             tasks: policy.tasks,
+            accepts_tasks: e.is_open,
             created_at: now.at,
             prices,
-            expected_accumulator_bytes: adapter.accumulator_bytes_expected(&e.spec),
+            expected_accumulator_bytes: adapter
+                .reducer()
+                .map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
             ..Job::default()
         };
         self.loads.get_or_default(e.project).replace(ProjectLoad::default(), ProjectLoad::of(&job));
@@ -169,6 +179,7 @@ impl Jobs {
                 JobChange::Priority(priority) => submitted.priority = *priority,
                 JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
                 JobChange::Paused(is_paused) => job.paused = is_paused.then(|| job.paused.unwrap_or(index)),
+                JobChange::Closed => job.accepts_tasks = false,
             }
         }
         self.set_deadline_indexed(e.job, true);
@@ -201,6 +212,21 @@ impl Jobs {
             }
         });
         self.set_unfunded(id, true);
+    }
+
+    pub(crate) fn add_tasks(&mut self, id: JobId, stage: Stage) {
+        self.update(id, |job| {
+            job.shard_count += stage.shards.count();
+            job.stages.push(stage);
+        });
+    }
+
+    /// Changes the demand of a job's tasks, which all of its stages share.
+    fn change_demand(&mut self, id: JobId, change: impl FnOnce(&mut Demand)) {
+        let stages = &mut self.job_mut(id).stages;
+        let mut demand = stages[0].demand.clone();
+        change(Arc::make_mut(&mut demand));
+        stages.iter_mut().for_each(|stage| stage.demand = demand.clone());
     }
 
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
@@ -246,10 +272,10 @@ impl Jobs {
     pub(crate) fn time_tasks(&mut self, id: JobId, change: impl FnOnce(&mut TaskTimes)) {
         let job = self.job_mut(id);
         change(&mut job.task_times);
-        let demand = &mut job.stages.last_mut().expect("the job has a plan").demand;
+        let demand = &job.stages[0].demand;
         let sharing = demand.sharing_if(job.task_times.are_short());
         if demand.sharing != sharing {
-            Arc::make_mut(demand).sharing = sharing;
+            self.change_demand(id, |demand| demand.sharing = sharing);
         }
     }
 
@@ -302,6 +328,10 @@ impl Jobs {
                 }
             }
             Progress::Requeued => job.accepted_count -= count,
+            Progress::Settled { were_started } => {
+                job.started_count -= if were_started { count } else { 0 };
+                job.accepted_count += count;
+            }
             Progress::Skipped => {
                 job.started_count -= count;
                 job.accepted_count += count;
@@ -310,31 +340,44 @@ impl Jobs {
         });
     }
 
-    /// Counts a task that has its row, and returns the row's sequence number.
-    pub(crate) fn finish_task(&mut self, id: JobId, has_succeeded: bool, now: Now) -> u64 {
-        // A signature belongs to no job, but clients have to see that this one has changed.
-        self.touch(id, now);
-        let job = self.job_mut(id);
-        job.succeeded_task_count += u64::from(has_succeeded);
-        job.failed_task_count += u64::from(!has_succeeded);
-        let is_last = job.succeeded_task_count + job.failed_task_count == job.shard_count;
-        let failures_max = if is_last { Some(1) } else { job.tasks.and_then(|tasks| tasks.max_failures) };
-        if job.ended.is_none() && failures_max.is_some_and(|max| job.failed_task_count >= max.max(1)) {
-            self.with_failed_tasks.get_or_insert_with(id, || now.index);
+    /// Counts the tasks of a row as finished, and gives the row its sequence number.
+    pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
+        let (job, count) = (self.job_mut(row.job), row.batch.count());
+        job.folded_count += count;
+        *match row.outcome {
+            RowOutcome::Cancelled => &mut job.cancelled_task_count,
+            _ if row.has_succeeded => &mut job.succeeded_task_count,
+            _ => &mut job.failed_task_count,
+        } += count;
+        row.sequence = self.row_count + 1;
+        self.row_count += count;
+        self.conclude_tasks(row.job, row.recorded);
+    }
+
+    /// Makes the end of a job with tasks due, if all of them have finished or too many have failed.
+    pub(crate) fn conclude_tasks(&mut self, id: JobId, index: EventIndex) {
+        let job = &self[id];
+        let is_stopped =
+            job.tasks.and_then(|tasks| tasks.max_failures).is_some_and(|max| job.failed_task_count >= max.max(1));
+        if is_stopped || (job.is_complete() && job.succeeded_task_count < job.shard_count) {
+            self.with_failed_tasks.get_or_insert_with(id, || index);
+        } else if job.is_complete() {
+            self.finish_stage(id);
         }
-        self.row_count += 1;
-        self.row_count
+    }
+
+    /// Records that the projection on disk has something, although no task may have finished.
+    pub(crate) fn count_attempt_record(&mut self) {
+        self.row_count = self.row_count.max(1);
     }
 
     /// Keeps a job's tasks away from an agent, or lets it have them again.
     pub(crate) fn set_excluded(&mut self, id: JobId, agent: AgentId, is_excluded: bool) {
-        let stage = self.job_mut(id).stages.last_mut().expect("the job has a plan");
-        let excluded = &mut Arc::make_mut(&mut stage.demand).excluded;
-        match excluded.binary_search(&agent) {
+        self.change_demand(id, |Demand { excluded, .. }| match excluded.binary_search(&agent) {
             Err(at) if is_excluded => excluded.insert(at, agent),
             Ok(at) if !is_excluded => drop(excluded.remove(at)),
             _ => panic!("an exclusion must start and end only once"),
-        }
+        });
     }
 
     pub(crate) fn record_deletion(&mut self, project: ProjectId, index: EventIndex) {
@@ -389,7 +432,7 @@ impl Jobs {
         self.resolve_dependencies(id, state, now);
         self.update(id, |job| {
             (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
-            (job.paused, job.started_count) = (None, 0);
+            (job.paused, job.started_count, job.accepts_tasks) = (None, 0, false);
             job.result.take_if(|_| error.is_some());
             job.error = error;
         });

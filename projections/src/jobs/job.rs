@@ -1,14 +1,15 @@
 //! The record of one job.
 
 use super::TaskTimes;
-use crate::adapter::{Accumulator, Adapter, Adapters, TaskPolicy};
+use crate::adapter::{Accumulator, Adapter, Adapters, Consent, Metering, Reducer, TaskNeeds, TaskPolicy};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
+use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{JobLimit, *};
 use serde::{Deserialize, Serialize};
 
 named! {
@@ -62,9 +63,30 @@ pub struct Stage {
     pub shard_cost_ns: u64,
     /// What each shard demands of its agent.
     pub demand: Arc<Demand>,
+    /// Where its tasks differ from that.
+    pub needs: Arc<TaskNeeds>,
+    /// The spec of tasks that were added to an open job.
+    pub added_spec: Option<Arc<[u8]>>,
 }
 
 impl Stage {
+    /// Returns the spec that the stage was planned from.
+    pub fn spec<'a>(&'a self, job: &'a JobSubmitted) -> &'a [u8] {
+        self.added_spec.as_deref().unwrap_or(&job.spec)
+    }
+
+    /// Returns what the first attempt at one of its shards demands.
+    pub fn demand_of(&self, shard: ShardIndex) -> Cow<'_, Demand> {
+        let mut demand = Cow::Borrowed(&*self.demand);
+        if let Some(cores) = &self.needs.cores {
+            demand.to_mut().required.cpus = cores.of(self.local(shard));
+        }
+        if let Some(memory) = &self.needs.memory_mib {
+            demand.to_mut().required.mem_bytes_min = u64::from(memory.of(self.local(shard))) << 20;
+        }
+        demand
+    }
+
     /// Returns a shard's zero-based position within the stage.
     pub fn local(&self, shard: ShardIndex) -> ShardIndex {
         shard - self.shards.first
@@ -119,8 +141,13 @@ pub struct Job {
     /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
     pub is_reproducible: bool,
     pub allows_speculation: bool,
+    pub is_verifiable: bool,
+    pub consent: Option<Consent>,
+    pub metering: Option<Metering>,
     /// Set if each shard is a task.
     pub tasks: Option<TaskPolicy>,
+    /// Whether it was submitted as open, and has not been closed.
+    pub accepts_tasks: bool,
     pub created_at: Timestamp,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
@@ -149,15 +176,17 @@ pub struct Job {
     pub started_count: u64,
     /// Shards with an accepted result.
     pub accepted_count: u64,
-    /// Shards whose result has been signed and folded into an accumulator.
+    /// Shards whose result has been signed and folded into an accumulator, or tasks that have their row.
     pub folded_count: u64,
     /// Leases that agents hold, including those for spot checks and speculative attempts.
     pub in_flight_count: u64,
     pub failed_attempt_count: u64,
-    /// Tasks whose row says that they succeeded, including reused ones. Rows can still arrive after the job's end.
+    /// Tasks whose row says that they succeeded, including reused ones.
     pub succeeded_task_count: u64,
     /// Tasks whose row says that they failed.
     pub failed_task_count: u64,
+    /// Tasks that were cancelled one by one.
+    pub cancelled_task_count: u64,
     /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u64,
     /// Results that failed validation, plus spot checks in which agents disagreed.
@@ -189,6 +218,18 @@ impl Job {
         Err(Rejection::invalid_transition(action, reason))
     }
 
+    /// # Errors
+    /// Why no tasks can be added now.
+    pub fn require_room_for_tasks(&self) -> Result<(), Rejection> {
+        self.require_open("add tasks")?;
+        let reason = match self {
+            Job { accepts_tasks: false, .. } => "the job was not submitted as open, or has been closed",
+            Job { hold: None, .. } => "the job has not started yet",
+            _ => return Ok(()),
+        };
+        Err(Rejection::invalid_transition("add tasks", reason))
+    }
+
     /// Returns the state that clients see. A paused job is reported as such while it still has shards to start, and
     /// one that is waiting for its dependencies as queued.
     pub fn reported_state(&self) -> JobState {
@@ -205,9 +246,9 @@ impl Job {
         self.ended.is_none() && !self.awaited.is_empty()
     }
 
-    /// Returns whether the results of all shards planned so far have been folded.
+    /// Returns whether the results of all shards planned so far have been folded, and no tasks can be added.
     pub fn is_complete(&self) -> bool {
-        self.hold.is_some() && self.folded_count == self.shard_count
+        !self.accepts_tasks && self.hold.is_some() && self.folded_count == self.shard_count
     }
 
     /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
@@ -266,8 +307,32 @@ impl Job {
     ///
     /// # Panics
     /// If the shard has not been planned.
-    pub fn demand(&self, shard: ShardIndex) -> &Demand {
-        &self.stage_of(shard).expect("the shard has been planned").demand
+    pub fn demand(&self, shard: ShardIndex) -> Cow<'_, Demand> {
+        self.stage_of(shard).expect("the shard has been planned").demand_of(shard)
+    }
+
+    /// Returns how long a shard may run, if it is metered and has been planned.
+    pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
+        let (metering, stage) = (self.metering?, self.stage_of(shard)?);
+        Some(
+            stage
+                .needs
+                .time_limit_s
+                .as_ref()
+                .map_or(metering.time_limit, |limits| DurationMs(u64::from(limits.of(stage.local(shard))) * 1000)),
+        )
+    }
+
+    /// Returns how many more leases its `max_concurrency` allows, if it has one.
+    pub fn concurrency_room(&self) -> Option<u64> {
+        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.running_count()))
+    }
+
+    /// Returns how many tasks its next leases should have.
+    pub(crate) fn batch_size(&self) -> u32 {
+        // If a batch is lost, nobody knows which of its tasks have had an attempt.
+        let policy = self.tasks.filter(|_| self.submitted.limits.get::<u16>(JobLimit::MaxAttempts).is_none());
+        policy.map_or(1, |policy| self.task_times.batch_size().min(policy.batch_size_max))
     }
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.
@@ -293,7 +358,7 @@ impl Job {
         self.submitted.limits.deadline_ms().map(|ms| self.created_at.after(DurationMs(ms)))
     }
 
-    /// Returns the adapter of a job that is open, or that has tasks whose results are not signed yet.
+    /// Returns the adapter of a job that is open.
     ///
     /// # Panics
     /// If this build lacks it, which [`World::check_open_jobs`](crate::World::check_open_jobs) and
@@ -305,7 +370,7 @@ impl Job {
     /// Binds a stage of an open job to its adapter.
     pub(crate) fn bind<'a>(&'a self, stage: u16, adapters: &'a dyn Adapters) -> BoundStage<'a> {
         BoundStage {
-            adapter: self.adapter(adapters),
+            adapter: self.adapter(adapters).reducer().expect("only reduced kinds have accumulators"),
             spec: &self.submitted.spec,
             stage: &self.stages[usize::from(stage)],
         }
@@ -315,7 +380,7 @@ impl Job {
 /// A stage together with everything that is needed to interpret its results.
 #[derive(Clone, Copy)]
 pub(crate) struct BoundStage<'a> {
-    pub adapter: &'a dyn Adapter,
+    pub adapter: &'a dyn Reducer,
     pub spec: &'a [u8],
     pub stage: &'a Stage,
 }

@@ -3,12 +3,14 @@
 mod apply;
 mod dependencies;
 mod job;
+mod rows;
 mod task_times;
 
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
 pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
+pub use rows::{EndedAttempt, RowOutcome, TaskRow};
 pub use task_times::TaskTimes;
 
 use crate::cluster::Cluster;
@@ -177,7 +179,7 @@ impl Jobs {
             return None;
         } else if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             EffectId::Plan { job: id, stage: job.stages.len() as u16 }
-        } else if job.is_complete() && job.result.is_none() && job.failed_task_count == 0 {
+        } else if job.is_complete() && job.result.is_none() && !self.with_failed_tasks.contains(&id) {
             EffectId::Reduce { job: id, version: 1 }
         } else {
             return None;

@@ -20,7 +20,7 @@ impl Ledger {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
-                let (project, paid_by_hub) = (jobs[job].project(), purpose != Purpose::Result);
+                let (project, paid_by_hub) = (jobs[job].project(), !purpose.is_charged());
                 let accrual =
                     Accrual { job, project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
                 let payout = self.split(&accrual, count).payout;

@@ -246,13 +246,9 @@ impl Ledger {
     /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is that
     /// for one of its cores.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
-        let cost_ns = job.tasks.map_or(job.shard_cost_ns(), |_| job.task_times.typical().0.saturating_mul(1_000_000));
+        let cost_ns =
+            job.metering.map_or(job.shard_cost_ns(), |_| job.task_times.typical().0.saturating_mul(1_000_000));
         self.price_of(job).expect("an admitted job has a price").of_shard(cost_ns).num
-    }
-
-    /// Returns the charge for one of a job's tasks if it runs for `time`, or `None` if the job has no plan or no price.
-    pub(crate) fn task_charge(&self, job: &Job, time: DurationMs) -> Option<Credits> {
-        Some(self.price_of(job)?.of_task(job.stages.first()?.demand.resources().cores, time))
     }
 
     /// Groups shards by the charge for each one. The map is empty if the job has no price.
@@ -292,7 +288,7 @@ impl Ledger {
             Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
             Event::CreditHeld(e) => transfer(ProjectAvailable(e.project), JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
-                let payer = if e.purpose == Purpose::Result { JobEscrow(e.job) } else { HubVerification };
+                let payer = if e.purpose.is_charged() { JobEscrow(e.job) } else { HubVerification };
                 Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)
             }
             Event::CreditReleased(e) => transfer(JobEscrow(e.job), ProjectAvailable(e.project), e.amount),

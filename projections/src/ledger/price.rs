@@ -39,7 +39,17 @@ impl Price {
 
     /// Returns the charge for a task that occupies `cores` for `time`.
     pub fn of_task(self, cores: u32, time: DurationMs) -> Credits {
-        Credits(self.of_shard(time.0.saturating_mul(1_000_000).saturating_mul(cores.into())).num.into())
+        Credits(self.of_core_ms(u128::from(cores) * u128::from(time.0)))
+    }
+
+    /// Returns the charge for metered time, in whole micro-credits.
+    pub(crate) fn of_core_ms(self, core_ms: u128) -> u128 {
+        (core_ms * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1000)
+    }
+
+    /// Returns the metered time that some micro-credits buy, or `None` if it is free.
+    pub(crate) fn core_ms_for(self, amount: u128) -> Option<u128> {
+        amount.saturating_mul(u128::from(self.0.den) * 1000).checked_div(self.0.num.into())
     }
 
     /// Returns the charge for all shards of a stage, in micro-credits.

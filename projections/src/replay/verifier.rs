@@ -234,11 +234,12 @@ impl<'a> Verifier<'a> {
         for run in &e.results {
             for shard in shards.by_ref().take(run.count as usize) {
                 let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
-                let (spec, plan, local) = (&submitted.spec, &stage.plan_body, stage.local(shard));
+                let (spec, plan, local) = (stage.spec(submitted), &stage.plan_body, stage.local(shard));
                 // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
                 // longer says which, but the result does not count then either.
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                let is_later = e.attempt > 1 && adapter.resumable_cells(spec, plan, local).is_some();
+                let is_later = e.attempt > 1
+                    && adapter.reducer().is_some_and(|reducer| reducer.resumable_cells(spec, plan, local).is_some());
                 if is_later && !self.report.world.scheduler.leases().holds(e.agent, lease) {
                     continue;
                 }
@@ -247,7 +248,7 @@ impl<'a> Verifier<'a> {
                 let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
 
                 // The recorded bits then come from checks that read blobs, which an export does not contain.
-                if bits == 0 && !submitted.inputs.is_empty() && e.checks.bits != 0 {
+                if bits == 0 && (job.tasks.is_some() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
                     continue;
                 }
                 if bits != e.checks.bits {
@@ -270,10 +271,14 @@ impl<'a> Verifier<'a> {
         let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
         let (Some(adapter), Some(stage)) = (adapter, job.stages.last()) else { return Ok(()) };
         let stored = self.report.world.aggregation.accumulators().of_stage(e.job, job.stages.len() as u16 - 1);
-        let decode = |bytes: &[u8]| adapter.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
+        let decode = |bytes: &[u8]| adapter.reducer()?.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
         let accumulator = stored.and_then(|stored| stored.merged(decode));
         // A document that depends on blobs cannot be recomputed from the log.
-        let Some(document) = accumulator.and_then(|accumulator| accumulator.finish()) else { return Ok(()) };
+        let Some(document) =
+            adapter.tasks().map(|tasks| tasks.document(job.shard_count)).or_else(|| accumulator?.finish())
+        else {
+            return Ok(());
+        };
         let digest = Digest::of(&document);
         if digest != e.digest {
             let detail = alloc::format!("the results of {} reduce to {digest}, but the log has {}", e.job, e.digest);

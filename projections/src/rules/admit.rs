@@ -1,6 +1,6 @@
 //! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
 
-use super::{deletion, jobs, results, verification};
+use super::{deletion, jobs, results, tasks, verification};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
@@ -89,6 +89,11 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::CheckpointReceived(e) => results::admit::checkpoint(world, e, adapters),
         Event::ShardReportedFailed(e) => results::admit::failure(world, e),
         Event::AttemptLogged(e) => results::admit::attempt_log(world, e),
+
+        Event::TasksAdded(e) => tasks::additions::admit(world, by, e, adapters),
+        Event::TasksCancelRequested(e) => tasks::cancel::admit(world, by, e),
+        Event::AttemptsObserved(e) => tasks::phases::admit(world, e),
+        Event::AttemptSalvaged(e) => tasks::interruptions::admit_salvage(world, e),
 
         Event::TrustLevelRequested(e) => verification::trust::admit_request(world, e),
         Event::VerificationChanged(e) => {

@@ -72,6 +72,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             scheduling::crashes::reported(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
+            world.batch.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         }
         Event::AgentDrained(e) => {
             let key = by.and_then(|by| world.tenants.key(by.key?));
@@ -119,6 +120,14 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentExcluded(e) => tasks::attempts::excluded(world, e),
         Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 
+        Event::TasksAdded(e) => tasks::additions::added(world, e, adapters),
+        Event::TasksCancelRequested(e) => {
+            e.tasks.iter().for_each(|task| world.scheduler.request_cancellation(e.job, task, now.index))
+        }
+        Event::TasksCancelled(e) => tasks::cancel::cancelled(world, e),
+        Event::AttemptsObserved(e) => tasks::phases::observed(world, e),
+        Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e),
+
         Event::ResultReceived(e) => results::apply::received(world, e),
         Event::ResultAccepted(e) => results::apply::accepted(world, e, adapters),
         Event::ResultRejected(e) => results::apply::rejected(world, e),
@@ -160,6 +169,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);
         metering::refresh(world, job);
+        if world.jobs[job].concurrency_room().is_some() {
+            world.scheduler.update_job(job, &world.jobs[job], &world.cluster);
+        }
         jobs::retirement::refresh(world, job);
     }
     if let Some(project) = world.project_of(now.index, event) {

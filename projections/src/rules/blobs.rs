@@ -9,11 +9,22 @@ use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
 
 impl World {
-    /// Returns whether an agent may access the blobs of a lease: it holds the lease, and the job is open.
+    /// Returns whether an agent may read the blobs of a lease: it holds the lease, and the job is open.
     pub fn has_blob_access(&self, agent: AgentId, lease: LeaseId) -> bool {
         self.scheduler.leases().holds(agent, lease)
             && self.jobs.open(lease.job).is_some()
             && !self.verification.trust().is_removed(agent)
+    }
+
+    /// Returns the `shard.assigned` event of a lease under which an agent may upload. For the logs of an interrupted
+    /// task, that outlasts the lease.
+    pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
+        let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.open(lease.job).is_some());
+        let assigned = live
+            .map(|grant| grant.assigned)
+            .or_else(|| Some(self.scheduler.attempts().interrupted(agent, lease)?.assigned))?;
+        (!self.verification.trust().is_removed(agent) && !self.batch.deleted.contains_key(&lease.job))
+            .then_some(assigned)
     }
 
     /// Returns what an agent may still upload under a lease, or `None` if it has no access.
@@ -27,12 +38,15 @@ impl World {
         digest: &Digest,
         adapters: &dyn Adapters,
     ) -> Option<UploadLimit> {
-        let grant = self.scheduler.leases().find(agent, lease).filter(|_| self.has_blob_access(agent, lease))?;
+        let assigned = self.upload_grant(agent, lease)?;
         let job = &self.jobs[lease.job];
         let stage = job.stage_of(lease.shard)?;
-        let limit =
-            job.adapter(adapters).shard_uploads(&job.submitted.spec, &stage.plan_body, stage.local(lease.shard));
-        let (used, _) = self.tenants.blobs().other_uploads(lease.job, (grant.assigned, lease.shard), *digest);
+        let limit = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version)?.shard_uploads(
+            stage.spec(&job.submitted),
+            &stage.plan_body,
+            stage.local(lease.shard),
+        );
+        let (used, _) = self.tenants.blobs().other_uploads(lease.job, (assigned, lease.shard), *digest);
         Some(UploadLimit {
             bytes: limit.bytes.saturating_sub(used.bytes),
             blobs: limit.blobs.saturating_sub(used.count),
@@ -43,13 +57,11 @@ impl World {
 /// Returns whether a blob is new to its project or, if a task has uploaded it, to that attempt.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     let blobs = world.tenants.blobs();
-    match e.uploader.filter(|(_, lease)| world.jobs.open(lease.job).is_some_and(|job| job.tasks.is_some())) {
+    match e.uploader.filter(|(_, lease)| world.jobs.get(lease.job).is_some_and(|job| job.tasks.is_some())) {
         None => blobs.get(e.project, &e.digest).is_none(),
         Some((agent, lease)) => world
-            .scheduler
-            .leases()
-            .find(agent, lease)
-            .is_some_and(|grant| !blobs.other_uploads(lease.job, (grant.assigned, lease.shard), e.digest).1),
+            .upload_grant(agent, lease)
+            .is_some_and(|assigned| blobs.other_uploads(lease.job, (assigned, lease.shard), e.digest).1.is_none()),
     }
 }
 
@@ -60,9 +72,13 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
     }
     if let Some(id) = e.job {
         ensure(!e.is_implicit, || Rejection::internal("only a client's upload can be implicit"))?;
-        ensure(world.jobs.open(id).is_some_and(|job| job.project() == e.project), || {
-            reject(format!("{id} is not an open job of this project"))
-        })?;
+        ensure(
+            world
+                .jobs
+                .get(id)
+                .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some())),
+            || reject(format!("{id} is not an open job of this project")),
+        )?;
     }
     let Some((agent, lease)) = e.uploader else { return Ok(()) };
     ensure(e.job == Some(lease.job) && e.name.is_none(), || {
@@ -111,9 +127,10 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
     let (now, has_tasks) = (world.now(), e.job.is_some_and(|job| world.jobs[job].tasks.is_some()));
+    let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     let blobs = world.tenants.blobs_mut();
-    let Some((agent, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };
-    let assigned = world.scheduler.leases().find(agent, lease).expect("admitted with this lease").assigned;
+    let Some((_, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };
+    let assigned = assigned.expect("admitted with this lease");
     let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e);
     if !has_tasks {
         blobs.record(e, false, now);

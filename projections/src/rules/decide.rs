@@ -61,6 +61,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
 
     // Respond to the batch's facts.
     results::decide::accept_or_reject(d);
+    metering::cover_unpaid(d);
     scheduling::revoke::lost_races(d);
     scheduling::retry::requeue_ended_leases(d);
     tasks::attempts::abandon_crashing(d);
@@ -76,8 +77,9 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // Clean up what has timed out or lost its purpose.
     results::decide::void_unsigned(d);
     scheduling::revoke::overdue_leases(d);
-    tasks::rows::fail_jobs(d);
     tasks::rows::requeue_reruns(d);
+    tasks::cancel::cancel_requested(d);
+    tasks::rows::end_jobs(d);
     tasks::attempts::readmit_due(d);
     scheduling::revoke::leases_of_finished_jobs(d);
     recall::requeue_recalled(d);
@@ -85,12 +87,14 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // Move credits.
     jobs::decide::admissions(d);
     payments::pay(d, None);
+    metering::top_up_due(d);
     metering::settle(d);
     payments::forfeit_holdback(d);
     payments::release_holdback(d);
     agents::forget_expired(d);
 
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+    tasks::interruptions::restore(d);
     let withheld_for_new = scheduling::assign::withhold_for_new(d);
     assign::assign_spot_checks(d);
     recall::requeue_recalled(d);
@@ -126,6 +130,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     }
     let deadlines = [
         scheduler.leases().next_deadline(),
+        scheduler.attempts().next_top_up().map(|(due, _)| due),
         scheduler.speculation().next_straggler(cluster.deadline(*at)),
         world.aggregation.chains().deadlines().next().map(|(deadline, _)| deadline),
     ];

@@ -5,52 +5,138 @@
 
 use super::decide::Decider;
 use super::jobs::decide::fail;
-use super::jobs::escrow::Escrow;
+use super::jobs::escrow::{Escrow, UNOBSERVED_TIME_MAX};
 use super::jobs::funding;
-use crate::adapter::Adapters;
+use super::scheduling::revoke;
+use crate::adapter::TaskOutcome;
+use crate::scheduler::LeaseEnd;
 use crate::world::{UnpaidResults, World};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::*;
 
-/// Returns the time to charge for each result of the current event, or `None` if its job has no tasks. Call it while the
-/// results are undecided and their leases are live.
-pub(super) fn measure(world: &World, e: &ResultAccepted, adapters: &dyn Adapters) -> Option<Vec<DurationMs>> {
-    let job = &world.jobs[e.job];
-    let (limit, adapter) = (job.tasks?.time_limit, job.adapter(adapters));
-    let (_, position) = world.batch.undecided.front().expect("only results of this batch are decided");
-    let results = world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize);
-    let times = results.map(|result| {
-        let grant = world.scheduler.leases().find(e.agent, result.lease).expect("an accepted result has a lease");
-        let reported = adapter.task_outcome(result.inline.as_deref().unwrap_or_default()).duration;
-        reported.min(world.at.since(grant.assigned_at)).max(DurationMs(1)).min(limit)
-    });
-    Some(times.collect())
+/// Returns how long a live attempt can have run at most, and no more than `claimed`.
+fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
+    let (job, grant) =
+        (&world.jobs[lease.job], world.scheduler.leases().find(agent, lease).expect("the lease is live"));
+    let (limit, metering) = job.time_limit(lease.shard).zip(job.metering).expect("the job is metered");
+    let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
+    claimed.min(world.at.since(grant.assigned_at)).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
 
-/// Notes that accepted tasks have to be paid for in this batch, and learns from their `times`.
-pub(super) fn bill(world: &mut World, e: &ResultAccepted, times: &[DurationMs]) {
-    let (job, cause, count) = (&world.jobs[e.job], world.batch.index, e.shards.count());
-    let charge = |time: &DurationMs| world.ledger.task_charge(job, *time).expect("an admitted job has a price").0;
-    let total: u128 = times.iter().map(charge).sum();
-    let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
-    let results = PaidResults { agent: e.agent, attempt: e.attempt, shards: e.shards.clone() };
-    let (purpose, partners) = (Purpose::Result, Vec::new());
-    world.batch.unpaid.push_back(UnpaidResults { job: e.job, results, purpose, rate, partners, cause });
-
-    // The fair share was charged for typical tasks when these were assigned.
-    let demand = job.demand(0);
-    let per_core = total / u128::from(demand.resources().cores);
-    if let excess @ 1.. = per_core.saturating_sub(u128::from(count) * u128::from(world.ledger.typical_charge(job))) {
-        let weight = u128::from(world.scheduler.workers()[e.agent].slots_blocked_by(demand));
-        world.scheduler.charge(e.job, excess * weight, world.tenants[job.project()].weight);
+/// Notes that leases which are about to end have to be paid for in this batch, and returns their credible times.
+fn bill(
+    world: &mut World,
+    end: LeaseEnd<'_>,
+    purpose: Purpose,
+    claims: impl Iterator<Item = DurationMs>,
+) -> Vec<DurationMs> {
+    let LeaseEnd { agent, job: id, attempt, shards, .. } = end;
+    let (job, count) = (&world.jobs[id], shards.count());
+    let times =
+        Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
+    let core_ms = shards
+        .iter()
+        .zip(&times)
+        .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cores))
+        .fold(0, u64::saturating_add);
+    let core_ms = world.scheduler.workers_mut().take_core_time(agent, core_ms, world.at);
+    let total = world.ledger.price_of(job).expect("an admitted job has a price").of_core_ms(core_ms.into());
+    if total > 0 || purpose == Purpose::Result {
+        let (rate, results) = (
+            Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count },
+            PaidResults { agent, attempt, shards: shards.clone() },
+        );
+        world.batch.unpaid.push_back(UnpaidResults {
+            job: id,
+            results,
+            purpose,
+            rate,
+            partners: Vec::new(),
+            cause: world.batch.index,
+        });
     }
 
-    let was_known = job.task_times.are_known();
-    world.jobs.time_tasks(e.job, |known| times.iter().for_each(|time| known.add(*time)));
-    let job = &world.jobs[e.job];
-    world.scheduler.reshape(e.job, job);
+    // The fair share was charged for typical tasks when these were assigned.
+    let demand = job.demand(shards.0[0].first);
+    let per_core = total / u128::from(demand.resources().cores);
+    if let (None, excess @ 1..) =
+        (job.ended, per_core.saturating_sub(u128::from(count) * u128::from(world.ledger.typical_charge(job))))
+    {
+        let weight = u128::from(world.scheduler.workers()[agent].slots_blocked_by(&demand));
+        world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
+    }
+    times
+}
+
+/// Bills results by the time that their agent reports, and learns from it. Call it while their leases are live.
+pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
+    let claims =
+        outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
+    let (times, was_known) = (bill(world, end, Purpose::Result, claims), world.jobs[end.job].task_times.are_known());
+    world.jobs.time_tasks(end.job, |known| {
+        for (time, parts) in times.into_iter().zip(outcomes) {
+            known.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
+        }
+    });
+    let job = &world.jobs[end.job];
+    world.scheduler.reshape(end.job, job);
     if !was_known && job.task_times.are_known() {
-        world.scheduler.watch_stragglers(e.job, job, None, &world.cluster);
+        world.scheduler.watch_stragglers(end.job, job, None, &world.cluster);
+    }
+}
+
+/// Bills attempts that are being stopped on their client's account, by the hub's clock. Call it while their leases are
+/// live.
+pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
+    if world.jobs[end.job].metering.is_none() {
+        return;
+    }
+    // An agent that has gone may not have run anything since.
+    let until = world.agents[end.agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since);
+    let ran = |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |seen| seen.ran_by(until));
+    let claims = Vec::from_iter(end.leases().map(ran));
+    bill(world, end, Purpose::Stopped, claims.into_iter());
+}
+
+/// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
+pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
+    let mut totals = BTreeMap::new();
+    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| d.world.jobs[unpaid.job].metering.is_some()) {
+        *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
+    }
+    for (job, unpaid) in totals {
+        let amount = Escrow::of(d.world, job).map(|escrow| escrow.arrears(unpaid));
+        hold(d, job, amount.unwrap_or_default());
+    }
+}
+
+fn hold(d: &mut Decider<'_>, job: JobId, amount: Credits) {
+    if amount.0 > 0 {
+        d.emit(CreditHeld { job, project: d.world.jobs[job].project(), amount });
+    }
+}
+
+/// Tops up the escrows that running tasks have used up. If there is nothing left to add, it stops those tasks.
+pub(super) fn top_up_due(d: &mut Decider<'_>) {
+    let now = d.world.cluster.deadline(d.world.at);
+    while let Some((_, job)) = d.world.scheduler.attempts().next_top_up().filter(|(due, _)| *due <= now)
+        && !d.is_full()
+    {
+        let amount = Escrow::of(d.world, job).expect("only open jobs are topped up").advance();
+        hold(d, job, amount);
+        let running = d
+            .world
+            .scheduler
+            .attempts()
+            .of_job(job)
+            .take_while(|_| amount.0 == 0)
+            .filter(|(_, seen)| seen.phase == Phase::Running);
+        for (agent, lease) in Vec::from_iter(running.map(|(lease, seen)| (seen.agent, lease))) {
+            if !d.is_full() {
+                revoke::stop(d, agent, lease, RevokeReason::Unfunded);
+            }
+        }
     }
 }
 
@@ -65,6 +151,11 @@ pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
 
 /// Re-evaluates whether a job is starved. Call it whenever its escrow, its leases or its queue may have changed.
 pub(super) fn refresh(world: &mut World, id: JobId) {
+    if world.scheduler.attempts().meter(id).count > 0 {
+        let now = world.cluster.deadline(world.at);
+        let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
+        world.scheduler.attempts_mut().read_meter(id, now, due);
+    }
     let Some(escrow) = Escrow::of(world, id) else { return };
     let (job, Some(work)) = (&world.jobs[id], world.scheduler.work(id)) else { return };
     let is_starved = escrow.shortfall(1) > 0
@@ -91,15 +182,13 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     let Some(escrow) = Escrow::of(d.world, job) else { return };
     // Without one more, the job would be starved until the next batch.
     let amount = escrow.top_up(count + u64::from(d.world.jobs[job].queued_count() > count));
-    if amount.0 > 0 {
-        d.emit(CreditHeld { job, project: d.world.jobs[job].project(), amount });
-    }
+    hold(d, job, amount);
 }
 
 /// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
 /// Their results must have been paid for.
 pub(super) fn settle(d: &mut Decider<'_>) {
-    for id in core::mem::take(&mut d.world.batch.metered) {
+    while let Some(id) = d.world.batch.metered.pop_first() {
         let Some(escrow) = Escrow::of(d.world, id) else { continue };
         let job = &d.world.jobs[id];
         let (project, hold) = (job.project(), job.hold.expect("only admitted jobs are noted"));
@@ -109,11 +198,16 @@ pub(super) fn settle(d: &mut Decider<'_>) {
             }
             continue;
         }
-        // A task that ends frees credits, and its row should be there when the job fails.
-        let may_wait = job.submitted.allow_wait || job.in_flight_count > 0 || d.world.ledger.has_unsigned_results(id);
+        // A task that ends frees credits, and so may one of another job.
+        let has_neighbours = || {
+            d.world.jobs.load(project).started_count > job.started_count
+                && d.world.jobs.of_project_from(project, JobId(0)).any(|other| d.world.jobs[other].running_count() > 0)
+        };
+        let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
         match escrow.top_up_for_one() {
-            Ok(amount) => d.emit(CreditHeld { job: id, project, amount }),
+            Ok(amount) => self::hold(d, id, amount),
             Err(_) if may_wait => {}
+            Err(Failure::Credits { limit, .. }) if !matches!(limit, CreditLimit::Job { .. }) && has_neighbours() => {}
             Err(failure) => fail(d, id, failure),
         }
     }

@@ -30,6 +30,7 @@ pub use jobs::admit::{
 };
 pub use jobs::dependencies::{check_dependency, is_dependency_folder};
 pub(crate) use jobs::escrow::Escrow;
+pub use jobs::escrow::UNOBSERVED_TIME_MAX;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use jobs::obstacle::Obstacle;
 pub use verification::recall::recall_results;
@@ -47,7 +48,7 @@ use forge_event::*;
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision or
 /// to the digest of the state. A build supports exactly one version.
-pub const RULES_VERSION: RulesVersion = RulesVersion(16);
+pub const RULES_VERSION: RulesVersion = RulesVersion(17);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -103,12 +104,9 @@ impl World {
     /// Checks that this build can run all open jobs. Call it on a state that was loaded from a snapshot.
     ///
     /// # Errors
-    /// If an open job needs an adapter version that this build lacks. Finished jobs need none once their tasks have rows.
+    /// If an open job needs an adapter version that this build lacks.  Finished jobs need none.
     pub fn check_open_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-        let mut open = self
-            .jobs
-            .iter()
-            .filter(|(id, job)| job.ended.is_none() || job.tasks.is_some() && !self.jobs.is_settled(*id));
+        let mut open = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
         open.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
     }
 

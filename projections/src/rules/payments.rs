@@ -25,7 +25,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         Event::CreditHeld(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
-        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.tasks.is_some()) => {
+        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.metering.is_some()) => {
             world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
             unspend(world, e.job, e.amount);
         }
@@ -119,7 +119,11 @@ fn mark_paid(world: &mut World, e: &CreditAccrued) {
             .position(|unpaid| (unpaid.job, unpaid.purpose, &unpaid.results) == (e.job, e.purpose, paid));
         let unpaid = at.and_then(|at| world.batch.unpaid.remove(at)).expect("only accepted results are paid for");
         world.batch.because(unpaid.cause);
-        world.aggregation.chains_mut().mark_paid(e.job, paid, TransferId::from_event(world.batch.index));
+        let accrual = TransferId::from_event(world.batch.index);
+        match e.purpose {
+            Purpose::Stopped => hold_back(world, paid.agent, accrual, paid.shards.count()),
+            _ => world.aggregation.chains_mut().mark_paid(e.job, paid, accrual),
+        }
     }
 }
 
@@ -132,10 +136,7 @@ fn void_results(world: &mut World, e: &CreditVoided) {
                 let (position, outcome) =
                     found.map(|(at, result)| (at, result.outcome)).expect("only unsigned results are voided");
                 let ended = world.jobs[e.job].ended;
-                assert!(
-                    ended.is_some() || outcome == Outcome::AcceptedSpotCheck,
-                    "an open job's shard must be requeued first"
-                );
+                assert!(ended.is_some() || outcome != Outcome::Accepted, "an open job's shard must be requeued first");
                 let received = world.aggregation.chains_mut().void(*agent, position);
                 ended.unwrap_or(received)
             });
@@ -165,7 +166,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
-        let fixed_rate = d.world.jobs[unpaid.job].tasks.is_none().then_some(unpaid.rate);
+        let fixed_rate = d.world.jobs[unpaid.job].metering.is_none().then_some(unpaid.rate);
         let (results, partners, metered) =
             groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
@@ -174,8 +175,9 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
     }
     for ((job, provider, purpose, fixed_rate), (results, partners, metered)) in groups {
         let count = results.iter().map(|paid| paid.shards.count()).sum();
-        let mut rate = fixed_rate.unwrap_or(Rate { num: metered, den: count });
-        if purpose != Purpose::Result {
+        let escrow = || u64::try_from(d.world.ledger.balance(Account::JobEscrow(job))).unwrap_or(u64::MAX);
+        let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered.min(escrow()), den: count });
+        if !purpose.is_charged() {
             share_shortfall(d, job, rate, count, partners);
             rate = d.world.ledger.affordable_rate(&d.world.jobs[job], rate, count);
         }
@@ -217,6 +219,10 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     let Some(hold) = d.world.jobs[job].hold else { return };
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
+    // So is the time of running tasks, after whose revocation this is called again.
+    if d.world.jobs[job].metering.is_some() && d.world.jobs[job].in_flight_count > 0 {
+        return;
+    }
     let amount = Credits(d.world.ledger.balance(Account::JobEscrow(job)).unsigned_abs());
     d.emit(CreditReleased { job, project: d.world.jobs[job].project(), of: hold.transfer, amount });
 }

@@ -61,7 +61,7 @@ impl Scheduler {
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
         // Quarantine ends no leases, whatever their kind.
         let is_refused = |id: &JobId| {
-            self.workers.refusal(agent, jobs[*id].demand(0)).is_some_and(|refusal| refusal != Refusal::Quarantine)
+            self.workers.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| refusal != Refusal::Quarantine)
         };
         let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
         if refused.is_empty() {

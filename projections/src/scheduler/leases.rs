@@ -131,6 +131,13 @@ impl Leases {
         self.held.remove(&agent);
     }
 
+    pub(super) fn extend_limit(&mut self, agent: AgentId, assigned: EventIndex, limit: Deadline) {
+        let grants = Arc::make_mut(self.held.get_or_default(agent));
+        if let Ok(at) = grants.binary_search_by_key(&assigned, |grant| grant.assigned) {
+            grants[at].limit = limit.max(grants[at].limit);
+        }
+    }
+
     /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);

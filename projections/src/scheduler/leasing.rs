@@ -30,6 +30,12 @@ pub(crate) struct LeaseEnd<'a> {
     pub freed_by: EventIndex,
 }
 
+impl LeaseEnd<'_> {
+    pub fn leases(self) -> impl Iterator<Item = LeaseId> {
+        self.shards.iter().map(move |shard| LeaseId { job: self.job, shard, attempt: self.attempt })
+    }
+}
+
 /// The circumstances in which results were accepted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acceptance {
@@ -58,8 +64,14 @@ impl Scheduler {
         let is_first = e.role == Role::Work && work.retry(first).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
         work.last_attempt = work.last_attempt.max(e.attempt);
+        // An agent that was lost can get the very same attempt back.
+        let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first, attempt: e.attempt });
         if is_first {
             for run in &e.shards.0 {
+                let run = Run { last: run.last + e.batch_size - 1, ..*run };
+                if e.batch_size > 1 {
+                    work.batches.insert(run.first, run.last);
+                }
                 let queued = work.unassigned.first_mut().expect("a first attempt takes unassigned shards");
                 assert!(queued.next == run.first && run.last <= queued.last, "shards must be assigned in order");
                 because(queued.origin);
@@ -70,13 +82,20 @@ impl Scheduler {
             }
             if work.unassigned.is_empty() {
                 self.fair_share.remove(work.queue(), e.job);
-            } else if job.stages.len() > 1 {
+            } else if job.stages.len() > 1 || job.stages[0].needs.columns().next().is_some() {
                 self.reshape(e.job, job);
             }
         } else if e.role == Role::Work {
             for shard in e.shards.iter() {
                 let retry = work.retries.get_mut(&shard).expect("a later attempt takes a requeued shard");
-                assert!(retry.pending && retry.attempt + 1 == e.attempt, "attempt numbers must be consecutive");
+                assert!(
+                    retry.pending && retry.attempt + AttemptNumber::from(restored.is_none()) == e.attempt,
+                    "attempt numbers must be consecutive"
+                );
+                if restored.is_some() {
+                    retry.lost.retain(|lost| *lost != (e.agent, e.attempt));
+                    *work.excused.get_or_default(shard) -= 1;
+                }
                 retry.pending = false;
                 because(retry.origin);
                 self.backoff.remove(&(retry.ready_at, e.job, shard));
@@ -88,15 +107,20 @@ impl Scheduler {
             because(grant.assigned);
         }
 
-        let are_tasks = job.tasks.is_some();
-        self.workers.update(e.agent, |worker| worker.take_leases(e.job, count, reserved, are_tasks));
+        let are_tasks = job.metering.is_some();
+        self.workers.update(e.agent, |worker| {
+            if are_tasks && restored.is_none() {
+                worker.drop_idle_time(now.at);
+            }
+            worker.take_leases(e.job, count, reserved, are_tasks);
+        });
         let renew_at = match are_tasks && reserved == Resources::NONE {
             true => cluster.deadline(now.at.after(PREFETCHED_TASK_RENEWAL)),
             false => halfway(cluster, now.at, terms.first_term()),
         };
         let grant = Grant {
             assigned: now.index,
-            assigned_at: now.at,
+            assigned_at: restored.map_or(now.at, |attempt| attempt.assigned_at),
             job: e.job,
             attempt: e.attempt,
             role: e.role,
@@ -161,11 +185,11 @@ impl Scheduler {
 
     /// Returns the time from which other agents get a grant's shards as well.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Timestamp {
-        if let Some(tasks) = job.tasks {
+        if let Some(limit) = job.time_limit(grant.shards.0[0].first) {
             // Until some tasks have finished, nothing but the time limit says what is slow.
             let (factor, min_ms) = STRAGGLER_AFTER;
             let usual_ms = job.task_times.typical().0.max(job.turnaround_ms());
-            let ms = if job.task_times.are_known() { usual_ms * factor } else { tasks.time_limit.0 / 2 };
+            let ms = if job.task_times.are_known() { usual_ms * factor } else { limit.0 / 2 };
             return grant.assigned_at.after(DurationMs(ms.max(min_ms)));
         }
         let worker = &self.workers[agent];
@@ -201,6 +225,9 @@ impl Scheduler {
             }
         });
         assert!(released.count == end.shards.count(), "only live leases can end");
+        if self.attempts.meter(end.job).count > 0 {
+            end.leases().for_each(|lease| self.attempts.end(lease));
+        }
         if self.finished.contains(&end.job) && self.leases.of_job(end.job).next().is_none() {
             self.finished.remove(&end.job);
         }
@@ -268,7 +295,7 @@ impl Scheduler {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
         let slots = self.workers[end.agent].slots()?;
         Some(Sample { turnaround_ms: now.at.since(assigned_at).0, held, slots, shard_cost_ns })
-            .filter(|sample| sample.is_useful() && job.tasks.is_none())
+            .filter(|sample| sample.is_useful() && job.metering.is_none())
     }
 
     /// Ends leases without a result, and reports the events that granted them.
@@ -297,7 +324,7 @@ impl Scheduler {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
             match self.speculation.drop_out(end.agent, lease) {
                 None => orphaned.push(shard),
-                Some(_) if job.paused.is_some() => {}
+                Some(_) if self.work(end.job).is_some_and(|work| work.is_paused) => {}
                 Some((agent, attempt)) => {
                     let grant =
                         self.leases.find(agent, LeaseId { attempt, ..lease }).expect("a running attempt has a lease");

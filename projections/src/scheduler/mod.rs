@@ -3,11 +3,14 @@
 //! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
 //! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
 //! at stragglers. [`classes`] and [`consent`] decide which agents can and may run a shard.
-//! [`tasks`] has what is specific to jobs with tasks.
+//! [`tasks`], [`batches`] and [`attempts`] have what is specific to jobs with tasks.
 
+mod attempts;
+mod batches;
 mod classes;
 mod conditions;
 mod consent;
+mod core_time;
 mod fair_share;
 mod leases;
 mod leasing;
@@ -18,12 +21,14 @@ mod terms;
 mod timing;
 mod workers;
 
+pub use attempts::{Attempts, Observed};
+pub(crate) use attempts::{Interrupted, Meter};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::Refusal;
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
-pub(crate) use tasks::{Rerun, TaskHistory};
+pub(crate) use tasks::{Rerun, SavedState, TaskHistory};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
@@ -135,7 +140,7 @@ pub struct JobWork {
     /// The number of the demand of the job's next shard. Jobs with the same shape compete for the same agents.
     pub shape: u32,
     pub priority: u8,
-    /// Whether the job gets no new leases, because it is paused or starved of credits.
+    /// Whether the job gets no new leases, because it is paused, starved of credits or at its limit of concurrency.
     pub is_paused: bool,
     /// Whether so many of its tasks are requeued that no new ones start.
     pub(crate) is_backlogged: bool,
@@ -147,6 +152,8 @@ pub struct JobWork {
     excused: CowMap<ShardIndex, AttemptNumber>,
     /// The unfinished tasks whose program has already run.
     histories: CowMap<ShardIndex, TaskHistory>,
+    /// The first and the last task of each lease that has several.
+    batches: CowMap<ShardIndex, ShardIndex>,
     accepted: ShardSet,
 }
 
@@ -161,7 +168,7 @@ impl JobWork {
 
     /// Returns what the next attempt at a shard demands of its agent.
     pub fn demand<'j>(&self, job: &'j Job, shard: ShardIndex) -> Cow<'j, Demand> {
-        let mut demand = Cow::Borrowed(job.demand(shard));
+        let mut demand = job.demand(shard);
         if self.retry(shard).is_some_and(Retry::is_suspect) {
             demand.to_mut().sharing = Sharing::Exclusive;
         }
@@ -216,9 +223,10 @@ pub struct Scheduler {
     locality: Locality,
     timing: TimingProfiles,
     tasks: Tasks,
+    attempts: Attempts,
 }
 
-impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing, tasks; shapes });
+impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing, tasks, attempts; shapes });
 
 impl Scheduler {
     /// Returns the work of an open, admitted job.
@@ -233,6 +241,14 @@ impl Scheduler {
 
     pub fn leases(&self) -> &Leases {
         &self.leases
+    }
+
+    pub fn attempts(&self) -> &Attempts {
+        &self.attempts
+    }
+
+    pub(crate) fn attempts_mut(&mut self) -> &mut Attempts {
+        &mut self.attempts
     }
 
     pub fn workers(&self) -> &Workers {
@@ -297,7 +313,7 @@ impl Scheduler {
     pub(crate) fn add_job(&mut self, id: JobId, job: &Job, input_bytes: u64) {
         let work = JobWork {
             project: job.project(),
-            shape: self.shapes.acquire(job.demand(0).clone()),
+            shape: self.shapes.acquire(job.demand(0).into_owned()),
             priority: job.submitted.priority,
             is_paused: job.paused.is_some(),
             last_attempt: 1,
@@ -330,7 +346,7 @@ impl Scheduler {
         let Some(demand) = next.filter(|demand| self.shapes[work.shape] != **demand) else { return };
         self.fair_share.remove(work.queue(), id);
         self.shapes.release(work.shape);
-        work.shape = self.shapes.acquire(demand.clone());
+        work.shape = self.shapes.acquire(demand.into_owned());
         self.enqueue(id);
     }
 
@@ -357,13 +373,15 @@ impl Scheduler {
 
     /// Schedules a retry of shards whose attempt by `agent` ended without a result.
     pub(crate) fn requeue(&mut self, e: &ShardRequeued, agent: AgentId, now: crate::cluster::Now) {
+        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are requeued");
+        let failure_count = e.attempt.saturating_sub(work.task_history(e.shards.0[0].first).stop_count);
         let wait_ms = match e.reason {
             // The shard is not at fault, so another agent may start at once.
             RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::OutOfMemory => 0,
-            _ => (BACKOFF_MS << e.attempt.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
+            reason if reason.is_planned_stop() => 0,
+            _ => (BACKOFF_MS << failure_count.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
         };
         let ready_at = now.at.after(DurationMs(wait_ms));
-        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are requeued");
         for shard in e.shards.iter() {
             if is_excused(e.reason) {
                 *work.excused.get_or_default(shard) += 1;
@@ -373,6 +391,7 @@ impl Scheduler {
                 // A lost agent may have the shard again when it returns.
                 RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
                 RequeueReason::OutOfMemory | RequeueReason::HandedBack => {}
+                reason if reason.is_planned_stop() => work.histories.get_or_default(shard).stop_count += 1,
                 _ => remember(&mut retry.avoid, agent),
             }
             if e.reason == RequeueReason::Crashed {
@@ -408,7 +427,7 @@ impl Scheduler {
     /// Adopts a job's priority and whether it is paused or starved. Such a job keeps its leases and gets no new ones.
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &crate::cluster::Cluster) {
         let Some(work) = self.work.get_mut(&id) else { return };
-        let is_paused = job.paused.is_some() || job.is_starved;
+        let is_paused = job.paused.is_some() || job.is_starved || job.concurrency_room() == Some(0);
         work.priority = job.submitted.priority;
         if core::mem::replace(&mut work.is_paused, is_paused) == is_paused {
             return;
@@ -444,6 +463,7 @@ impl Scheduler {
         self.speculation.forget_job(id);
         self.locality.forget_job(id);
         self.tasks.forget_job(id);
+        self.attempts.read_meter(id, Default::default(), None);
         for (shard, retry) in work.pending_retries() {
             self.backoff.remove(&(retry.ready_at, id, shard));
         }
@@ -460,5 +480,6 @@ pub(crate) fn is_excused(reason: RequeueReason) -> bool {
     matches!(
         reason,
         RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull | RequeueReason::HandedBack
-    ) || reason.follows_failed_task()
+    ) || reason.follows_result()
+        || reason.is_planned_stop()
 }

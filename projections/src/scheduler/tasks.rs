@@ -25,16 +25,29 @@ pub(crate) struct TaskHistory {
     pub retry_count: u16,
     /// The memory that it reserves, if that is more than the job's other tasks do.
     pub memory_bytes: Option<u64>,
+    /// The number of its attempts that were stopped on purpose.
+    pub stop_count: AttemptNumber,
+    pub checkpoint: Option<SavedState>,
+    /// How much of its time limit its checkpoints have used since its last failure.
+    pub used_time: DurationMs,
 }
 
-/// A signed result after which its task has to be requeued.
+/// The blob from which a task's next attempt resumes.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub(crate) struct SavedState {
+    pub digest: Digest,
+    /// Its size, if the attempt is known to have uploaded it. Only then is it deleted before its job is.
+    pub uploaded_bytes: Option<u64>,
+}
+
+/// A result after which its task has to be requeued.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(crate) struct Rerun {
     pub agent: AgentId,
     pub attempt: AttemptNumber,
     pub reason: RequeueReason,
-    /// The `results.signed` event.
-    pub signed: EventIndex,
+    /// The `result.accepted` event.
+    pub accepted: EventIndex,
 }
 
 /// An agent's record in one job since its last result there.
@@ -49,14 +62,16 @@ struct Streak {
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Tasks {
-    /// These wait in the state, because one signature can cover more tasks than a batch has room to requeue.
+    /// These wait in the state, because results can cover more tasks than an event batch has room to requeue.
     reruns: CowMap<(JobId, ShardIndex), Rerun>,
     streaks: CowMap<(JobId, AgentId), Streak>,
     /// The exclusions by the time at which they end.
     readmissions: CowMap<(Timestamp, JobId, AgentId), ()>,
+    /// The unfinished tasks that their clients want cancelled, with the requests.
+    cancellations: CowMap<(JobId, ShardIndex), EventIndex>,
 }
 
-impl_root!(Tasks { reruns, streaks, readmissions });
+impl_root!(Tasks { reruns, streaks, readmissions, cancellations });
 
 impl Tasks {
     /// Returns the tasks that have to be requeued, in ascending order.
@@ -80,7 +95,12 @@ impl Tasks {
         self.readmissions.first_key().copied()
     }
 
+    pub fn cancellations(&self) -> &CowMap<(JobId, ShardIndex), EventIndex> {
+        &self.cancellations
+    }
+
     pub(super) fn forget_job(&mut self, job: JobId) {
+        self.cancellations.take_of(job);
         self.reruns.take_of(job);
         for (agent, streak) in self.streaks.take_of(job) {
             if let Some((_, until)) = streak.excluded {
@@ -91,6 +111,16 @@ impl Tasks {
 }
 
 impl JobWork {
+    /// Returns the blob from which a task's next attempt resumes.
+    pub fn checkpoint(&self, task: ShardIndex) -> Option<Digest> {
+        self.task_history(task).checkpoint.map(|saved| saved.digest)
+    }
+
+    /// Returns what is left of the time limit of a metered shard.
+    pub fn time_left(&self, job: &Job, task: ShardIndex) -> Option<DurationMs> {
+        Some(DurationMs(job.time_limit(task)?.0.saturating_sub(self.task_history(task).used_time.0)))
+    }
+
     pub(crate) fn task_history(&self, task: ShardIndex) -> TaskHistory {
         self.histories.get(&task).copied().unwrap_or_default()
     }
@@ -125,12 +155,29 @@ impl Scheduler {
         rerun.expect("only tasks with a failed result run again")
     }
 
-    /// Forgets the attempts at a task of an open job that has its row.
-    pub(crate) fn forget_task(&mut self, job: JobId, task: ShardIndex) {
+    /// Notes that a task has to be cancelled, unless it has its row.
+    pub(crate) fn request_cancellation(&mut self, job: JobId, task: ShardIndex, request: EventIndex) {
+        if !self.work_mut(job).is_accepted(task) || self.tasks.reruns.contains(&(job, task)) {
+            self.tasks.cancellations.get_or_insert_with((job, task), || request);
+        }
+    }
+
+    /// Forgets tasks that have their row. Only the first can have had earlier attempts, and this returns its
+    /// checkpoint.
+    pub(crate) fn forget_tasks(&mut self, job: JobId, Run { first, last }: Run) -> Option<SavedState> {
+        let cancelled = self
+            .tasks
+            .cancellations
+            .range_from(&(job, first))
+            .map(|(key, _)| *key)
+            .take_while(|key| *key <= (job, last));
+        for key in alloc::vec::Vec::from_iter(cancelled) {
+            self.tasks.cancellations.remove(&key);
+        }
+        self.speculation.forget_shard(job, first);
         let work = self.work_mut(job);
-        work.histories.remove(&task);
-        work.excused.remove(&task);
-        self.speculation.forget_shard(job, task);
+        work.excused.remove(&first);
+        work.histories.remove(&first)?.checkpoint
     }
 
     /// Lets requeued tasks go back to the agents that failed them at once, if all `candidates` are among those.

@@ -21,8 +21,10 @@ pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
 const ALLOWANCE_FACTOR: u64 = 16;
 const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
-/// A task gets this long on top of its time limit, for its downloads and uploads.
+/// A task gets this long on top of its time limit.
 const TASK_TRANSFERS_MS: u64 = 600_000;
+/// A task gets this long to fetch its inputs, and at least as long to deliver its outputs.
+const TASK_PHASE: DurationMs = DurationMs(3_600_000);
 /// Spot checks get less, because the job is waiting for them and there are no speculative attempts at them.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
@@ -92,7 +94,7 @@ impl Scheduler {
         // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
         // its own spot checks until they expire.
         let assumed_ms = |job: &Job, shard: ShardIndex| {
-            if job.tasks.is_some() {
+            if job.metering.is_some() {
                 return job.task_times.typical().0;
             }
             let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
@@ -101,10 +103,10 @@ impl Scheduler {
         let job = &jobs[id];
         let shard_ms = assumed_ms(job, shards.0[0].first);
         let expected_ms = job.turnaround_ms().max(shard_ms);
-        if let Some(tasks) = job.tasks {
+        if let Some(limit) = job.time_limit(shards.0[0].first) {
             // The agent enforces the time limit, so an attempt that overruns was held up by something else.
             let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS.1);
-            let allowance = DurationMs(tasks.time_limit.0.saturating_add(transfers_ms));
+            let allowance = DurationMs(limit.0.saturating_add(transfers_ms));
             return Terms { expected: DurationMs(expected_ms), allowance };
         }
         let allowance_ms = if role.is_work() {
@@ -157,12 +159,37 @@ impl Scheduler {
         });
     }
 
+    /// Gives an attempt that has entered a phase the time that this may take, whatever the earlier ones took.
+    pub(crate) fn allow_phase(
+        &mut self,
+        agent: AgentId,
+        status: &AttemptStatus,
+        job: &Job,
+        cluster: &Cluster,
+        at: Timestamp,
+    ) {
+        let (Some(grant), Some(metering), Some(limit)) =
+            (self.leases.find(agent, status.lease), job.metering, job.time_limit(status.lease.shard))
+        else {
+            return;
+        };
+        let time = match status.phase {
+            Phase::Running => DurationMs(limit.0 + metering.grace_period.0 + TASK_TRANSFERS_MS),
+            // Giving up on a delivery would cost as much time again as the attempt has taken.
+            _ => TASK_PHASE.max(at.since(grant.assigned_at)),
+        };
+        let (assigned, limit) = (grant.assigned, cluster.deadline(at.after(time)));
+        if grant.withdrawn.is_none() {
+            self.leases.extend_limit(agent, assigned, limit);
+        }
+    }
+
     /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.workers[e.agent];
         let has_room =
             e.capabilities.resources(e.slots).covers(Resources { cores: before.capacity.cores, ..before.reserved });
-        self.workers.connect(e, now.index);
+        self.workers.connect(e, now);
         self.leases.retime(e.agent, |grant| match has_room {
             true => grant.renew(cluster, now.at),
             false => grant.deadline = Deadline::default(),

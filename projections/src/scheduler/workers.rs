@@ -2,7 +2,9 @@
 //! among those with room.
 
 use super::AgentClass;
+use super::core_time::CoreTime;
 use super::leases::Released;
+use crate::cluster::Now;
 use crate::collections::{CowMap, Interner};
 use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
@@ -59,6 +61,9 @@ pub struct Worker {
     pub slowdown_percent: u32,
     pub accepted_count: u64,
     pub failed_count: u64,
+    /// When it has said that it will shut down.
+    pub leaves_at: Option<Timestamp>,
+    core_time: CoreTime,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,
     /// The oldest and the newest job of which it has had a lease.
@@ -181,6 +186,12 @@ impl Worker {
         let unreliability = u32::from(1000 - self.reliability_permille) / 16;
         let penalty = unreliability * 64 + (self.latency_us / 1000).min(10_000) + u32::from(self.load_permille / 100);
         (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
+    }
+
+    pub(super) fn drop_idle_time(&mut self, at: Timestamp) {
+        if self.task_leases == 0 {
+            self.core_time = CoreTime::empty(at);
+        }
     }
 
     /// Adds leases that reserve `each`.
@@ -402,7 +413,7 @@ impl Workers {
         }
     }
 
-    pub(super) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
+    pub(super) fn connect(&mut self, e: &AgentJoined, Now { index, at }: Now) {
         self.disconnect(e.agent);
         let provider = self[e.agent].provider;
         let class = self.classes.acquire(AgentClass::of(&e.capabilities, provider));
@@ -412,6 +423,8 @@ impl Workers {
         self.update(e.agent, |worker| {
             (worker.class, worker.is_connected, worker.is_draining, worker.freed_by) =
                 (Some(class), true, false, index);
+            worker.core_time.take(0, worker.capacity.cores, at);
+            worker.leaves_at = e.capabilities.time_left.map(|left| at.after(left));
             worker.capacity = e.capabilities.resources(e.slots);
             worker.offers_commands = !e.capabilities.commands.projects.is_empty();
             worker.window = worker.window.max(worker.window_min());
@@ -426,6 +439,12 @@ impl Workers {
         self.leave_class(id);
         let worker = self.workers.remove(&id).expect("every enrolled agent has a worker");
         assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
+    }
+
+    /// Returns as much of the core time that an agent claims as it can have had.
+    pub(crate) fn take_core_time(&mut self, id: AgentId, core_ms: u64, at: Timestamp) -> u64 {
+        let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
+        worker.core_time.take(core_ms, worker.capacity.cores, at)
     }
 
     pub(crate) fn set_draining(&mut self, id: AgentId, is_draining: bool) {

@@ -190,12 +190,14 @@ impl Blobs {
         is_new
     }
 
-    /// Returns what an attempt has uploaded besides `digest`, and whether it has uploaded that too.
-    pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, bool) {
+    /// Returns what an attempt has uploaded besides `digest`, and the size of that if it has uploaded it too.
+    pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, Option<u64>) {
         let total = self.upload_totals.get(&(job, attempt)).copied().unwrap_or_default();
         match self.uploads.get(&(job, (attempt, digest))) {
-            Some(bytes) => (BlobUsage { bytes: total.bytes.saturating_sub(*bytes), count: total.count - 1 }, true),
-            None => (total, false),
+            Some(bytes) => {
+                (BlobUsage { bytes: total.bytes.saturating_sub(*bytes), count: total.count - 1 }, Some(*bytes))
+            }
+            None => (total, None),
         }
     }
 
@@ -204,9 +206,19 @@ impl Blobs {
         self.usage.get_or_default(project).add(bytes);
     }
 
+    pub(crate) fn remove_of_task(&mut self, project: ProjectId, job: JobId, bytes: u64) {
+        self.of_tasks.remove(job, bytes);
+        self.free(project, BlobUsage { bytes, count: 1 });
+    }
+
     /// Returns whether a running attempt of a job has uploaded anything.
     pub fn has_uploads(&self, job: JobId) -> bool {
         self.uploads.of(job).next().is_some()
+    }
+
+    pub(crate) fn forget_all_uploads(&mut self, job: JobId) {
+        self.uploads.take_of(job);
+        self.upload_totals.take_of(job);
     }
 
     /// Drops the count of what an attempt has uploaded. Its job still holds the blobs.
@@ -262,8 +274,7 @@ impl Blobs {
 
     /// Releases what a job holds when it finishes, except implicit uploads, and its outputs if it `keeps_outputs`.
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, keeps_outputs: bool, at: Timestamp) {
-        self.uploads.take_of(job);
-        self.upload_totals.take_of(job);
+        self.forget_all_uploads(job);
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.held_by(project, job) {
             let is_kept =

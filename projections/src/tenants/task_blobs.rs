@@ -45,6 +45,11 @@ impl TaskBlobs {
         self.hold(job, job);
     }
 
+    pub(super) fn remove(&mut self, job: JobId, bytes: u64) {
+        let (_, total) = self.totals.get_mut(&job).expect("the job has uploaded the blob");
+        (total.bytes, total.count) = (total.bytes - bytes, total.count - 1);
+    }
+
     /// Has `job` hold all that `from` holds.
     pub(super) fn share(&mut self, from: JobId, job: JobId) {
         self.sources_of(from).into_iter().for_each(|source| self.hold(source, job));

@@ -93,6 +93,8 @@ pub(crate) struct BatchContext {
     /// The last job that had shards requeued, and the event that ended their leases.
     pub requeued: Option<(JobId, EventIndex)>,
 
+    /// The tasks that agents have kept working on while they were away.
+    pub returned: Vec<(AgentId, LeaseId)>,
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
     /// Admitted jobs with tasks whose escrow may have to be adjusted.

@@ -4,10 +4,11 @@ mod batch;
 mod queries;
 mod retired;
 
+pub use crate::jobs::{EndedAttempt, RowOutcome, TaskRow};
 pub use batch::EventMetadata;
 pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
-pub use retired::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow};
+pub use retired::{RetiredChange, RetiredJob, TaskBlob};
 
 use crate::agents::Agents;
 use crate::aggregation::Aggregation;

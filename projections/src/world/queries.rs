@@ -1,7 +1,7 @@
 //! Queries that need several subsystems.
 
 use super::World;
-use crate::adapter::{Adapters, TaskPolicy};
+use crate::adapter::{Adapters, Consent};
 use crate::agents::AgentState;
 use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::BoundStage;
@@ -119,12 +119,12 @@ impl World {
         }
     }
 
-    /// Returns what is known about a job's shards before any are planned. `tasks` comes from its adapter's policy.
-    pub fn demand_of(&self, job: &JobSubmitted, tasks: Option<TaskPolicy>) -> Demand {
-        let consent = tasks.map(|tasks| ConsentNeeded {
+    /// Returns what is known about a job's shards before any are planned. `consent` comes from its adapter's policy.
+    pub fn demand_of(&self, job: &JobSubmitted, consent: Option<Consent>) -> Demand {
+        let consent = consent.map(|Consent { network }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
-            network: tasks.network,
+            network,
         });
         Demand { consent, ..Demand::of_job(job) }
     }
@@ -188,7 +188,10 @@ impl World {
         shard: ShardIndex,
         adapters: &'w dyn Adapters,
     ) -> Option<(BoundStage<'w>, Range<u64>)> {
-        let job = self.jobs.open(id).filter(|job| u64::from(shard) < job.shard_count)?;
+        let job = self
+            .jobs
+            .open(id)
+            .filter(|job| u64::from(shard) < job.shard_count && job.adapter(adapters).reducer().is_some())?;
         let stage = job.bind(job.stage_number_of(shard), adapters);
         let cells = stage.adapter.resumable_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard))?;
         Some((stage, self.aggregation.partial_shards().cells_done(id, shard)..cells))

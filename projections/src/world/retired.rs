@@ -1,7 +1,7 @@
 //! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of tasks.
 
 use super::World;
-use crate::jobs::Job;
+use crate::jobs::{EndedAttempt, Job, TaskRow};
 use crate::verification::JobChecks;
 use alloc::sync::Arc;
 use forge_event::*;
@@ -15,33 +15,6 @@ pub struct RetiredJob {
     pub retired: EventIndex,
     pub job: Job,
     pub checks: JobChecks,
-}
-
-/// The final outcome of a task. A task has at most one row, which never changes; attempts that are retried leave none.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct TaskRow {
-    /// The job that ran the task. In a job that reuses an earlier one, this may be the earlier one.
-    pub job: JobId,
-    pub task: ShardIndex,
-    /// Orders the rows of all jobs by completion, starting at 1.
-    pub sequence: u64,
-    /// The `results.signed` or `shard.abandoned` event. The projection may be ahead of the state that a reader has.
-    pub recorded: EventIndex,
-    pub at: Timestamp,
-    /// The agent of the last attempt, which may have been forgotten since.
-    pub agent: AgentId,
-    pub attempt: AttemptNumber,
-    pub has_succeeded: bool,
-    pub outcome: RowOutcome,
-}
-
-/// What became of a task.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub enum RowOutcome {
-    /// The program ran, and this is the result in the adapter's encoding.
-    Result(Arc<[u8]>),
-    /// No attempt produced a result. See [`ShardAbandoned`].
-    Abandoned(Abandonment),
 }
 
 /// A blob that a task has uploaded. It exists while [`TaskBlobs`](crate::tenants::TaskBlobs) has its job as a source.
@@ -61,6 +34,10 @@ pub enum RetiredChange {
     /// Adds rows of one job, in the order of [`TaskRow::sequence`].
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
+    /// Removes a checkpoint that is no longer needed.
+    RemoveBlob(JobId, Digest),
+    /// Adds or replaces the record of an attempt.
+    AddAttempt(Arc<EndedAttempt>),
     /// Gives a new job the rows of the tasks that succeeded in an earlier one.
     ReuseRows {
         job: JobId,

@@ -47,7 +47,15 @@ pub async fn append(data: &Path, count: usize) -> Result<()> {
     let enrolled = AgentEnrolled { provider, anchor: true, public_key, enrolment };
     let agent = AgentId::from_event(commit(vec![enrolled.into()]).await?);
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
-    let joined = AgentJoined { agent, node: NODE, epoch: EPOCH, slots: SLOTS, capabilities, crashed: Vec::new() };
+    let joined = AgentJoined {
+        agent,
+        node: NODE,
+        epoch: EPOCH,
+        slots: SLOTS,
+        capabilities,
+        crashed: Vec::new(),
+        held: Vec::new(),
+    };
     commit(vec![joined.into()]).await?;
 
     let mut left = count;
@@ -77,7 +85,8 @@ impl Template {
         let adapter = Registry.newest(&submitted.kind).context("the null kind is built in")?;
         let plan = adapter.plan(&JobProgress { spec: &submitted.spec, stages: &[] }, PlanHints::default(), &NoBlobs);
         let plan = plan.map_err(|fault| anyhow!("{}", fault.detail))?;
-        let mut accumulator = adapter.new_accumulator(&submitted.spec, &plan.body);
+        let mut accumulator =
+            adapter.reducer().expect("the kind has no tasks").new_accumulator(&submitted.spec, &plan.body);
         accumulator.fold(0, &[]);
         Ok(Template { document: accumulator.finish().context("the only shard is done")?, submitted, plan })
     }

@@ -245,7 +245,16 @@ impl Hub {
                 facts.push(AgentEnrolled { provider, anchor: false, public_key: token_digest.0, enrolment }.into());
                 let capabilities = capabilities(*number);
                 facts.push(
-                    AgentJoined { agent, node: NODE, epoch: 1, slots: SLOTS, capabilities, crashed: Vec::new() }.into(),
+                    AgentJoined {
+                        agent,
+                        node: NODE,
+                        epoch: 1,
+                        slots: SLOTS,
+                        capabilities,
+                        crashed: Vec::new(),
+                        held: Vec::new(),
+                    }
+                    .into(),
                 );
                 self.first_agent.insert(agent, self.agents.len());
                 self.agents.push(agent);

@@ -3,7 +3,7 @@
 use forge_event::ShardIndex;
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
 };
 use serde_json::Value;
 
@@ -54,6 +54,10 @@ impl Adapter for Marked {
         1
     }
 
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
+    }
+
     fn check_spec(&self, value: &Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let (pointer, code) = ("/spec/shards".into(), "out-of-range");
         let fault = SpecFault { pointer, code, detail: "must be at least 1".into(), fix: None };
@@ -78,7 +82,9 @@ impl Adapter for Marked {
     fn check_result(&self, _: &[u8], _: &[u8], _: ShardIndex, _: &[u8]) -> u32 {
         0
     }
+}
 
+impl Reducer for Marked {
     fn accumulators_are_small(&self) -> bool {
         true
     }

@@ -4,11 +4,10 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
-use forge_projections::RULES_VERSION;
 use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, NoBlobs, PlanHints};
 use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 use forge_projections::replay::{Options, verify};
-use forge_projections::{RecordedBatch, World};
+use forge_projections::{RULES_VERSION, RecordedBatch, World};
 
 /// The only node.
 pub const NODE: NodeId = NodeId(1);
@@ -184,7 +183,9 @@ impl<F: Adapters> StateOnly<F> {
         let plan = &job.stages[usize::from(stage)].plan_body;
         let accumulators =
             self.world.aggregation.accumulators().of_stage(id, stage).expect("an open job keeps its results");
-        accumulators.merged(|bytes| adapter.decode_accumulator(spec, plan, bytes)).expect("accumulators can be decoded")
+        accumulators
+            .merged(|bytes| adapter.reducer()?.decode_accumulator(spec, plan, bytes))
+            .expect("accumulators can be decoded")
     }
 }
 
@@ -197,7 +198,7 @@ pub fn origin(what: &str) -> RequestOrigin {
 /// Returns the event that opens an agent session.
 pub fn joined(agent: AgentId, epoch: Epoch, slots: u32) -> Event {
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
-    AgentJoined { agent, node: NODE, epoch, slots, capabilities, crashed: Vec::new() }.into()
+    AgentJoined { agent, node: NODE, epoch, slots, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
 }
 
 /// Builds the event for one agent's results for one job and attempt number. `results` must be sorted by shard;

@@ -12,8 +12,9 @@ use crate::plan::{AGENT_MEMORY_BYTES, NODES};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_agent::session::{self, AgentState, End, Order};
-use forge_event::{AgentId, Capabilities, signing};
+use forge_event::{AgentId, Capabilities, CommandConsent, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
+use forge_projections::genesis::PROJECT;
 use forge_protocol::{AgentSession, AgentToHub, frame};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -118,6 +119,7 @@ fn capabilities() -> Capabilities {
         cpu_class: "avx2".into(),
         mem_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
+        commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
         ..Capabilities::default()
     }
 }

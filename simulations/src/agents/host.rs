@@ -1,14 +1,15 @@
 //! Runs an agent's shards in simulated time, in the order that the production queue allows.
 
-use super::{SimAgent, blob_shard};
+use super::{SimAgent, blob_shard, program};
 use crate::blobs::Transfers;
 use crate::clock::sleep_until;
 use crate::invariants::Observation;
 use crate::network::Endpoint;
 use crate::trace::Kind;
 use crate::work;
+use forge_adapters::command::{Outcome, TaskResult};
 use forge_agent::session::{Host, ShardEvent};
-use forge_event::{LeaseId, Resources};
+use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase, Resources};
 use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -19,6 +20,8 @@ use tokio::time::Instant;
 
 /// Nominal duration of a stalled shard, used to schedule its checkpoint.
 const UNFINISHED_MS: u64 = 200;
+/// The hub cannot tell a stalled task from a long one, and would rightly wait for its whole time limit.
+const STALLED_TASK_MS: u64 = 10_000;
 
 /// A shard that is being computed.
 struct Shard {
@@ -38,6 +41,8 @@ pub(super) struct SimHost {
     capacity: Resources,
     queue: RunQueue,
     running: BTreeMap<LeaseId, Shard>,
+    /// The cancelled tasks whose logs have yet to be delivered.
+    salvaged: Vec<LeaseId>,
 }
 
 fn after_ms(ms: u64) -> Instant {
@@ -46,7 +51,14 @@ fn after_ms(ms: u64) -> Instant {
 
 impl SimHost {
     pub fn new(agent: SimAgent, capacity: Resources) -> SimHost {
-        SimHost { agent, start_number: 0, capacity, queue: RunQueue::new(capacity), running: BTreeMap::new() }
+        SimHost {
+            agent,
+            start_number: 0,
+            capacity,
+            queue: RunQueue::new(capacity),
+            running: BTreeMap::new(),
+            salvaged: Vec::new(),
+        }
     }
 
     /// Loses all shards, and returns those that were running.
@@ -67,9 +79,11 @@ impl SimHost {
         while let Some(assign) = self.queue.start_next() {
             self.observe(&Observation::Started { agent: self.agent.id, lease: assign.lease });
             let SimAgent { behaviour, rng, released, long_shards, is_dishonest, .. } = &mut self.agent;
-            let estimate_ms = work::duration_ms(&assign.kind, &assign.payload);
+            let estimate_ms = program::result(&assign)
+                .map_or_else(|| work::duration_ms(&assign.kind, &assign.payload), |result| result.duration_ms);
             let honest_ms = long_shards.map_or(estimate_ms, |long_shards| long_shards.run_time_ms(estimate_ms));
             let duration_ms = behaviour.duration_ms(honest_ms, *released.borrow(), rng);
+            let duration_ms = duration_ms.or_else(|| program::result(&assign).map(|_| STALLED_TASK_MS));
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
@@ -88,6 +102,12 @@ impl SimHost {
     }
 
     fn take_due(&mut self) -> Option<ShardEvent> {
+        if let Some(lease) = self.salvaged.pop() {
+            return Some(ShardEvent::Salvaged(
+                lease,
+                TaskResult::default().without_products(Outcome::Interrupted).encode(),
+            ));
+        }
         let now = Instant::now();
         for (lease, shard) in &mut self.running {
             if shard.checkpoint_at.take_if(|at| *at <= now).is_some()
@@ -99,6 +119,10 @@ impl SimHost {
         for (lease, shard) in &mut self.running {
             if shard.done_at.take_if(|at| *at <= now).is_none() {
                 continue;
+            }
+            if let Some(result) = program::result(&shard.assign) {
+                let (lease, duration_ms) = (*lease, self.agent.behaviour.claimed_ms(result.duration_ms));
+                return Some(self.finish(lease, Ok(TaskResult { duration_ms, ..result }.encode())));
             }
             let Assign { kind, payload, blobs, .. } = &shard.assign;
             let Some(access) = blobs.clone() else {
@@ -144,6 +168,7 @@ impl Host for SimHost {
     }
 
     fn cancel(&mut self, lease: LeaseId) {
+        self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task).map(|_| lease));
         self.queue.withdraw(lease);
         self.stop(lease);
         self.start_waiting();
@@ -180,6 +205,17 @@ impl Host for SimHost {
         let permille =
             |done_at: Instant| started.elapsed().as_millis() * 1000 / (done_at - *started).as_millis().max(1);
         done_at.map_or(999, permille).min(999) as u16
+    }
+
+    fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        let shard = self.running.get(&lease).filter(|shard| shard.started.elapsed().as_secs() > 0)?;
+        let batch_size = program::result(&shard.assign)?.earlier.map(|earlier| u32::from(earlier.count) + 1);
+        Some(AttemptStatus {
+            lease,
+            phase: Phase::Running,
+            ran: DurationMs(shard.started.elapsed().as_millis() as u64),
+            batch_size,
+        })
     }
 
     fn connected(&mut self, _: &[HubAddress]) {

@@ -8,6 +8,7 @@ mod flaky;
 mod honest;
 mod host;
 mod late;
+mod program;
 mod slow;
 mod staller;
 
@@ -27,6 +28,11 @@ pub trait Behaviour: Send {
     /// Returns the result to send, given the correct one.
     fn result(&mut self, honest: Vec<u8>, _rng: &mut SimRng) -> Vec<u8> {
         honest
+    }
+
+    /// Returns the time that the agent reports for a task.
+    fn claimed_ms(&self, honest_ms: u64) -> u64 {
+        honest_ms
     }
 
     /// Whether the agent sends some messages twice and sometimes opens a second session.

@@ -2,6 +2,7 @@
 //! they get a response.
 
 mod deletion;
+mod tasks;
 
 use crate::blobs::{Access, Transfers};
 use crate::invariants::Observation;

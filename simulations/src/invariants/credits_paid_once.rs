@@ -3,6 +3,7 @@
 //! Expected amounts are computed from events and compared with the ledger.
 
 use super::{Invariant, Observation, ensure};
+use crate::payments::Payments;
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::ledger::Account;
@@ -13,10 +14,12 @@ type Paid = (AgentId, LeaseId);
 #[derive(Default)]
 pub struct CreditsPaidOnce {
     unpaid: BTreeSet<Paid>,
-    /// What each result cost its job, in micro-credits.
-    paid: BTreeMap<Paid, u128>,
-    /// Per job, the charges that were not voided or refunded, and the credits that it has reserved.
-    jobs: BTreeMap<JobId, (u128, u128)>,
+    paid: BTreeSet<Paid>,
+    /// The attempts that can be paid for without a result.
+    stopped: BTreeSet<Paid>,
+    payments: Payments,
+    /// What each job has reserved, in micro-credits.
+    reserved: BTreeMap<JobId, u128>,
     /// The price per result of each job, unless its shards differ in cost.
     rates: BTreeMap<JobId, Rate>,
     uneven_jobs: BTreeSet<JobId>,
@@ -45,15 +48,20 @@ impl Invariant for CreditsPaidOnce {
 
 impl CreditsPaidOnce {
     fn event(&mut self, index: EventIndex, event: &Event, touched: &mut BTreeSet<JobId>) -> Result<(), String> {
+        self.payments.apply(index, event);
         match event {
-            Event::JobSubmitted(e) if e.kind == "blas" => drop(self.uneven_jobs.insert(JobId::from_event(index))),
-            Event::CreditReleased(e) => self.jobs.entry(e.job).or_default().1 -= e.amount.0,
-            Event::CreditRefunded(e) => {
-                let (charged, reserved) = self.jobs.entry(e.job).or_default();
-                (*charged, *reserved) = (*charged - e.amount.0, *reserved - e.amount.0);
+            Event::JobSubmitted(e) if e.kind == "blas" || forge_adapters::has_tasks(&e.kind) => {
+                self.uneven_jobs.insert(JobId::from_event(index));
+            }
+            Event::CreditReleased(CreditReleased { job, amount, .. })
+            | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => {
+                *self.reserved.entry(*job).or_default() -= amount.0
+            }
+            Event::LeaseRevoked(e) if e.reason != RevokeReason::Lost => {
+                self.stopped.extend(leases(e.job, e.agent, e.attempt, &e.shards))
             }
             Event::CreditHeld(e) => {
-                self.jobs.entry(e.job).or_default().1 += e.amount.0;
+                *self.reserved.entry(e.job).or_default() += e.amount.0;
                 touched.insert(e.job);
             }
             Event::ResultAccepted(e) => self.unpaid.extend(leases(e.job, e.agent, e.attempt, &e.shards)),
@@ -65,14 +73,11 @@ impl CreditsPaidOnce {
                 ensure(is_valid || self.uneven_jobs.contains(&e.job), || {
                     format!("equal shards of {} are charged {rate:?} and {:?}", e.job, e.rate)
                 })?;
-                // The hub, not the job, pays for spot checks and recomputation. Prices are whole micro-credits per
-                // result, so rounding cannot hide a difference.
-                let charge = if e.purpose == Purpose::Result { e.rate.of(1) } else { 0 };
+                let owed = if e.purpose == Purpose::Stopped { &mut self.stopped } else { &mut self.unpaid };
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
-                        let due = self.unpaid.remove(&paid) && self.paid.insert(paid, charge).is_none();
+                        let due = owed.remove(&paid) && self.paid.insert(paid);
                         ensure(due, || format!("{} was paid although nothing was due", paid.1))?;
-                        self.jobs.entry(e.job).or_default().0 += charge;
                     }
                 }
             }
@@ -80,9 +85,7 @@ impl CreditsPaidOnce {
                 touched.insert(e.job);
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
-                        let charge = self.paid.remove(&paid);
-                        let charge = charge.ok_or_else(|| format!("{} was voided but never paid", paid.1))?;
-                        self.jobs.entry(e.job).or_default().0 -= charge;
+                        ensure(self.paid.remove(&paid), || format!("{} was voided but never paid", paid.1))?;
                     }
                 }
             }
@@ -92,7 +95,10 @@ impl CreditsPaidOnce {
     }
 
     fn check_ledger(&self, id: JobId, world: &World) -> Result<(), String> {
-        let (due, held) = self.jobs.get(&id).copied().unwrap_or_default();
+        let (due, held) = (
+            self.payments.paid_by_job.get(&id).map_or(0, |paid| paid.unsigned_abs()),
+            self.reserved.get(&id).copied().unwrap_or(0),
+        );
         // The job may have retired in this very batch. `projection_matches_log` then checks its charge.
         let Some(job) = world.jobs.get(id) else { return Ok(()) };
         ensure(job.hold.is_some(), || format!("payment for {id}, which has no hold"))?;

@@ -14,6 +14,8 @@ pub struct LeasesExclusiveAndFenced {
     accepted: BTreeSet<(JobId, ShardIndex)>,
     /// Leases for spot checks, with their holders.
     spot_checks: BTreeMap<LeaseId, AgentId>,
+    /// The attempts that agents have said they still have, and may get back.
+    held: BTreeSet<(AgentId, LeaseId)>,
 }
 
 impl Invariant for LeasesExclusiveAndFenced {
@@ -37,6 +39,7 @@ impl LeasesExclusiveAndFenced {
         match event {
             Event::AgentJoined(e) => {
                 let before = self.sessions.insert(e.agent, (e.epoch, Some(e.node))).map_or(0, |(epoch, _)| epoch);
+                self.held.extend(e.held.iter().map(|lease| (e.agent, *lease)));
                 // A reported crash ends those of the leases that the agent still holds.
                 for lease in &e.crashed {
                     self.spot_checks.retain(|check, holder| (check, *holder) != (lease, e.agent));
@@ -73,8 +76,7 @@ impl LeasesExclusiveAndFenced {
                 self.end(e.job, e.agent, e.attempt, &e.shards)
             }
             Event::ShardRequeued(e) => {
-                if matches!(e.reason, RequeueReason::Voided | RequeueReason::Recalled) || e.reason.follows_failed_task()
-                {
+                if matches!(e.reason, RequeueReason::Voided | RequeueReason::Recalled) || e.reason.follows_result() {
                     for shard in e.shards.iter() {
                         self.accepted.remove(&(e.job, shard));
                         let last = self.attempts.entry((e.job, shard)).or_default();
@@ -115,7 +117,8 @@ impl LeasesExclusiveAndFenced {
                 live.push((e.attempt, e.agent));
             }
             let before = self.attempts.insert(key, e.attempt).unwrap_or(0);
-            held = held.and(ensure(e.attempt == before + 1, || {
+            let is_restored = self.held.remove(&(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }));
+            held = held.and(ensure(e.attempt == before + AttemptNumber::from(!is_restored), || {
                 format!("{}.{shard} has attempt {} after {before}", e.job, e.attempt)
             }));
             let is_done = self.accepted.contains(&key);

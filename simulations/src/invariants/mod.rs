@@ -11,14 +11,18 @@ mod every_job_ends;
 mod files_match_blobs;
 mod files_read_back;
 mod idempotent_submissions;
+mod job_limits_are_exact;
 mod jobs_stay_until_deleted;
 mod leases_exclusive_and_fenced;
 mod ledger_zero;
 mod long_shards_run_once;
 mod no_resumed_lease_recomputed;
+mod no_success_lost;
 mod nodes_stay_up;
 mod one_final_result;
+mod one_outcome_per_task;
 mod open_jobs_keep_their_blobs;
+mod pay_within_core_time;
 mod projection_matches_log;
 mod quota_matches_blobs;
 mod replicas_agree;
@@ -26,6 +30,7 @@ mod resources_within_capacity;
 mod result_matches_oracle;
 mod retired_jobs_leave_no_trace;
 mod rolled_back_node_is_repaired;
+mod stopped_tasks_are_charged;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
@@ -115,6 +120,11 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),
         Box::new(charges_within_quote::ChargesWithinQuote::default()),
         Box::new(one_final_result::OneFinalResult::default()),
+        Box::new(one_outcome_per_task::OneOutcomePerTask::default()),
+        Box::new(no_success_lost::NoSuccessLost::default()),
+        Box::new(job_limits_are_exact::JobLimitsAreExact::default()),
+        Box::new(stopped_tasks_are_charged::StoppedTasksAreCharged::default()),
+        Box::new(pay_within_core_time::PayWithinCoreTime::default()),
         Box::new(result_matches_oracle::ResultMatchesOracle::default()),
         Box::new(idempotent_submissions::IdempotentSubmissions::default()),
         Box::new(no_resumed_lease_recomputed::NoResumedLeaseRecomputed::default()),

@@ -27,7 +27,9 @@ impl Invariant for ResultMatchesOracle {
                 Event::JobSubmitted(e) => {
                     self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
                 }
-                Event::JobSucceeded(e) => {
+                Event::JobSucceeded(e)
+                    if self.specs.get(&e.job).is_none_or(|(kind, _)| !forge_adapters::has_tasks(kind)) =>
+                {
                     let spec = self.specs.get(&e.job).cloned().ok_or_else(|| format!("{} is unknown", e.job))?;
                     let whole = || Digest::of(&work::expected_document(&spec.0, &spec.1));
                     let expected = *self.expected.entry(spec.clone()).or_insert_with(whole);

@@ -12,8 +12,9 @@ use forge_projections::World;
 /// Number of batches between two searches.
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
-/// highest retired id, the range of jobs that an agent has worked on, and the evidence for its trust level.
-const FIXED_SIZE_FIELDS: [&str; 3] = ["retired_max: Some(", "jobs: Some((", "evidence: Some(("];
+/// highest retired id, a dependency in a submission, the range of jobs that an agent has worked on, and the evidence
+/// for its trust level.
+const FIXED_SIZE_FIELDS: [&str; 4] = ["retired_max: Some(", "Dependency { job: ", "jobs: Some((", "evidence: Some(("];
 /// The most text between the beginning of such a field and an id in it.
 const FIELD_BYTES_MAX: usize = 64;
 

@@ -8,7 +8,7 @@ pub use memory_blobs::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Accumulator, Adapter, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::fmt;
@@ -101,7 +101,7 @@ pub type Kernel<'a> = &'a dyn Fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
 
 /// A job under test: an adapter, a spec and a kernel.
 pub struct TestJob<'a> {
-    pub adapter: &'a dyn Adapter,
+    pub adapter: &'a dyn Reducer,
     /// The spec as a client would submit it.
     pub spec: Value,
     /// Values of `shard_cells` to try; `None` lets the planner choose.

@@ -50,7 +50,7 @@ async fn plan_of_a_command_states_its_rate_and_no_maximum_but_the_clients() {
     let cluster = LocalCluster::start().await;
     let (client, mut request) = (cluster.client(), command());
     let plan = client.post("/v1/plans", request.clone()).await.is(200).json();
-    let metered = json!({"per_second": "0.020000", "per_attempt_max": "2.000000"});
+    let metered = json!({"per_second": "0.020000", "per_attempt_max": "2.200000"});
     assert_eq!(plan["credits"], json!({"low": "0.000000", "high": null, "metered": metered}));
     assert_eq!((&plan["shards"]["est_basis"], &plan["eta"]), (&json!("time-limit"), &Value::Null));
 

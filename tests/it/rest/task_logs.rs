@@ -83,7 +83,7 @@ async fn log_that_exceeds_the_quota_fails_its_task_and_says_why() {
     let job = Job::submit(&client, body).await;
     assert_eq!(job.finished(&client).await["error"]["code"], "tasks-failed");
     let task = client.get(&format!("/v1/jobs/{}/tasks/0", job.id)).await.is(200);
-    assert_eq!(task.text("cause"), "not_started");
+    assert_eq!(task.text("cause"), "quota_exceeded");
     assert!(task.text("detail").contains("blob quota"), "{}", task.json());
     assert!(chunk(&client, &job, "").await.complete);
 }

@@ -72,7 +72,7 @@ fn measured<T>(work: impl FnOnce() -> T) -> (T, u64) {
 
 /// Runs a job, asserts that no step uses more memory than it declared, and returns the hub's largest reservation.
 fn run(kind: &str, spec: Value, shard_cells: Option<u64>, blobs: &MemoryBlobs, kernel: Kernel<'_>) -> u64 {
-    let adapter = Registry.newest(kind).expect("a built-in kind");
+    let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     let spec = &adapter.check_spec(&spec, shard_cells).expect("the spec is valid").spec;
     let largest = Cell::new(0);
     let on_hub = |step: &str, work: &mut dyn FnMut(&dyn Blobs)| {
@@ -151,7 +151,10 @@ fn large_tile_stays_within_its_reservations() {
 #[test]
 fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
     const SIDE: u64 = 96;
-    let (adapter, blobs) = (Registry.newest("blas").expect("a built-in kind"), &MemoryBlobs::default());
+    let (adapter, blobs) = (
+        Registry.newest("blas").and_then(|adapter| adapter.reducer()).expect("a built-in kind"),
+        &MemoryBlobs::default(),
+    );
     let a = npy(blobs, &[SIDE, SIDE], |at| (at % 11) as f64);
     let spec = &adapter.check_spec(&json!({"A": a, "B": a, "tile": [6, 6]}), None).expect("the spec is valid").spec;
     let hub = Recorder::new(blobs);
@@ -228,7 +231,10 @@ fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
 
 #[test]
 fn headers_are_read_up_to_a_limit_at_submission() {
-    let (adapter, blobs) = (Registry.newest("climate_pca").expect("a built-in kind"), MemoryBlobs::default());
+    let (adapter, blobs) = (
+        Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind"),
+        MemoryBlobs::default(),
+    );
     let mut file = netcdf(4, 1);
     // Turn the only attribute into a long text.
     let (at, extra) = (60, 1u32 << 20);
@@ -243,7 +249,7 @@ fn headers_are_read_up_to_a_limit_at_submission() {
 
 #[test]
 fn long_coordinates_and_headers_stay_within_their_reservations() {
-    let adapter = Registry.newest("climate_pca").expect("a built-in kind");
+    let adapter = Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     for file in [netcdf(1 << 18, 0), netcdf(4, 300_000)] {
         let blobs = MemoryBlobs::default();
         let spec = pca(vec![blobs.keep(&file).to_string(); 2], "netcdf");

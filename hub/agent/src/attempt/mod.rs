@@ -10,18 +10,28 @@
 //! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
 
 mod log;
+mod shutdown;
 
 pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
+pub use shutdown::Shutdown;
 
 use crate::blobs::ShardBlobs;
-use forge_adapters::command::TreeEntry;
-use forge_event::{EventIndex, LeaseId, ProjectId, Resources};
+use forge_adapters::command::{Outcome, TreeEntry};
+use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::Host;
+use forge_protocol::TaskTerms;
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A younger attempt is not reported, because each of its phases would cost an event.
+const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
+/// A result is held back for this fraction of its program's time, up to a maximum, in case the agent is signalled next.
+const HOLD_DIVISOR: u32 = 50;
+const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
+const SIGTERM: u8 = 15;
 
 /// A running shard. A [`Host`] provides it as its [extension](Host::extension).
 #[derive(Debug)]
@@ -32,6 +42,21 @@ pub struct Attempt {
     logs: OnceLock<Logs>,
     outputs: Mutex<Vec<OutputFile>>,
     value: Mutex<Option<Contents>>,
+    terms: Option<TaskTerms>,
+    shutdown: Shutdown,
+    created: Instant,
+    course: Mutex<Course>,
+}
+
+/// How far an attempt at a task has got.
+#[derive(Clone, Copy, Debug, Default)]
+struct Course {
+    /// Of its program.
+    started: Option<Instant>,
+    ended: Option<Instant>,
+    /// The number of calls of its batch that have started.
+    call_count: u32,
+    is_revoked: bool,
 }
 
 /// What an executor needs to know if it keeps processes between shards.
@@ -88,7 +113,90 @@ impl Contents {
 impl Attempt {
     pub fn new(lease: LeaseId, blobs: Option<ShardBlobs>) -> Attempt {
         let (placement, logs) = (Placement::default(), OnceLock::new());
-        Attempt { lease, placement, blobs, logs, outputs: Mutex::default(), value: Mutex::default() }
+        Attempt {
+            lease,
+            placement,
+            blobs,
+            logs,
+            outputs: Mutex::default(),
+            value: Mutex::default(),
+            terms: None,
+            shutdown: Shutdown::default(),
+            created: Instant::now(),
+            course: Mutex::default(),
+        }
+    }
+
+    pub fn with_terms(self, terms: Option<TaskTerms>, shutdown: Shutdown) -> Attempt {
+        Attempt { terms, shutdown, ..self }
+    }
+
+    /// Returns `None` unless the shard is a task.
+    pub fn terms(&self) -> Option<TaskTerms> {
+        self.terms
+    }
+
+    fn course(&self) -> MutexGuard<'_, Course> {
+        self.course.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the program, or the next call of a batch, is starting.
+    pub(crate) fn start(&self) {
+        let mut course = self.course();
+        course.started.get_or_insert_with(Instant::now);
+        course.call_count += 1;
+    }
+
+    /// Records that the program has ended, and returns whether that coincides with a signal to the agent.
+    ///
+    /// A batch system signals one process after another, and a program may exit with 0 before it is the agent's turn.
+    pub(crate) fn end(&self, outcome: &Outcome) -> bool {
+        let ended = *self.course().ended.insert(Instant::now());
+        let hold = match *outcome {
+            Outcome::Signalled(SIGTERM) => HOLD.end,
+            Outcome::Exited(code) if code == 128 + SIGTERM => HOLD.end,
+            Outcome::Timeout | Outcome::OutOfMemory | Outcome::OutOfDisk => return false,
+            _ => self.course().started.map_or(Duration::ZERO, |started| (ended - started) / HOLD_DIVISOR),
+        };
+        if hold >= HOLD.start && !self.shutdown.has_begun() && !self.is_revoked() {
+            std::thread::sleep(hold.min(HOLD.end));
+        }
+        self.shutdown.coincides_with(ended)
+    }
+
+    /// Has the program of a task that has lost its lease stop in an orderly way. Returns `false` if none is running.
+    pub(crate) fn revoke(&self) -> bool {
+        let mut course = self.course();
+        course.is_revoked |= course.started.is_some() && course.ended.is_none();
+        self.blobs.iter().for_each(ShardBlobs::stop_retrying);
+        course.is_revoked
+    }
+
+    /// Returns whether only the logs are still wanted.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.course().is_revoked
+    }
+
+    /// Once the program is due for SIGTERM, returns how long the agent can wait for it.
+    pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
+        self.shutdown
+            .stop_within(Instant::now(), grace_period, can_checkpoint)
+            .or(self.is_revoked().then_some(grace_period))
+    }
+
+    /// Returns what to report about a task.
+    pub(crate) fn status(&self) -> Option<AttemptStatus> {
+        let (terms, course, now) =
+            (self.terms.filter(|_| self.created.elapsed() >= REPORTED_AGE_MIN)?, *self.course(), Instant::now());
+        let phase = match course {
+            Course { started: None, .. } => Phase::Fetching,
+            Course { ended: None, .. } => Phase::Running,
+            _ => Phase::Delivering,
+        };
+        let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
+        // By now, the worker has long stopped starting further calls.
+        let batch_size = (terms.batch_size > 1 && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
+        Some(AttemptStatus { lease: self.lease, phase, ran: DurationMs(ran.as_millis() as u64), batch_size })
     }
 
     pub fn placed(self, placement: Placement) -> Attempt {

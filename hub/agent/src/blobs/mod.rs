@@ -11,16 +11,13 @@ pub(crate) mod tests;
 mod transfer;
 
 use crate::machine::disk;
-use cache::User;
-use cache::{Cache, Entry};
-use forge_event::Digest;
-use forge_event::{JobId, ProjectId};
+use cache::{Cache, Entry, User};
+use forge_event::{Digest, JobId, ProjectId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::{self, Fault};
 use forge_protocol::CachedBlobs;
 use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::message::{BlobAccess, BlobGrant};
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -29,11 +26,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use transfer::{Part, Transfers};
-pub(crate) use transfer::{UNREACHABLE, Upload};
+pub(crate) use transfer::{Upload, is_refusal};
 
 /// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
@@ -43,6 +39,8 @@ const OPEN_MAX: usize = 32;
 const KEPT_BYTES_MAX: u64 = 256 << 20;
 /// How often the hub is asked whether cached blobs have been deleted.
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after all nodes have failed to accept an upload several times.
+const DELIVERY_PAUSE: Duration = Duration::from_secs(1);
 /// How often a transfer checks whether its shard has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -95,10 +93,11 @@ impl Blobs {
 #[derive(Clone, Debug)]
 pub struct ShardBlobs {
     blobs: Arc<Blobs>,
-    access: Arc<BlobAccess>,
+    access: Arc<Mutex<Arc<BlobAccess>>>,
     user: Arc<User>,
     open: Arc<OpenBlobs>,
     cancelled: Arc<AtomicBool>,
+    has_lost_lease: Arc<AtomicBool>,
 }
 
 /// The blobs that a shard opened last, oldest first.
@@ -127,12 +126,19 @@ impl OpenBlobs {
 impl ShardBlobs {
     pub(crate) fn new(blobs: Arc<Blobs>, access: BlobAccess) -> ShardBlobs {
         let open = Arc::new(OpenBlobs { files: Mutex::default(), blobs: blobs.clone() });
-        ShardBlobs { blobs, access: Arc::new(access), user: Arc::default(), open, cancelled: Arc::default() }
+        ShardBlobs {
+            blobs,
+            access: Arc::new(Mutex::new(access.into())),
+            has_lost_lease: Arc::default(),
+            user: Arc::default(),
+            open,
+            cancelled: Arc::default(),
+        }
     }
 
     /// Says which job the shard belongs to.
     pub(crate) fn of_job(self, project: ProjectId, job: JobId) -> ShardBlobs {
-        ShardBlobs { user: Arc::new(User { project, job, write_query: self.access.write_query.clone() }), ..self }
+        ShardBlobs { user: Arc::new(User { project, job, write_query: self.access().write_query.clone() }), ..self }
     }
 
     /// Makes transfers stop once `cancelled` is set.
@@ -167,21 +173,59 @@ impl ShardBlobs {
 
     /// Uploads a blob without caching it.
     pub(crate) fn upload(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
-        self.block_on(self.blobs.transfers.upload(&self.access, digest, upload, &self.cancelled))
+        self.block_on(self.blobs.transfers.upload(&self.access(), digest, upload, &self.cancelled))
+    }
+
+    /// Uploads what a task has written, and keeps trying for as long as the task has its lease.
+    ///
+    /// # Errors
+    /// A permanent refusal, or [`Stop::CANCELLED`].
+    pub(crate) fn deliver(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
+        // An empty slice refers to no blob.
+        while upload.bytes() > 0
+            && let Err(fault) = self.upload(digest, upload)
+        {
+            if fault.code != transfer::UNREACHABLE {
+                return Err(fault);
+            }
+            if self.has_lost_lease.load(Ordering::Relaxed) {
+                return Err(Fault::new(Stop::CANCELLED, fault.detail));
+            }
+            tracing::warn!(%digest, "cannot deliver a result, will keep trying: {}", fault.detail);
+            self.block_on(async {
+                tokio::time::sleep(DELIVERY_PAUSE).await;
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Makes [`ShardBlobs::deliver`] give up once it has tried every node a few times.
+    pub(crate) fn stop_retrying(&self) {
+        self.has_lost_lease.store(true, Ordering::Relaxed);
+    }
+
+    fn access(&self) -> Arc<BlobAccess> {
+        self.access.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the signed URLs with those of a new session, since the nodes that they name may be gone.
+    pub(crate) fn renew(&self, access: BlobAccess) {
+        *self.access.lock().unwrap_or_else(PoisonError::into_inner) = access.into();
     }
 
     /// Returns the permission to read a blob. A task's assignment lists no sizes, so it asks the cache or else a node.
-    fn grant(&self, digest: &Digest) -> Result<Cow<'_, BlobGrant>, Fault> {
-        if let Some(grant) = self.access.read.iter().find(|grant| grant.digest == *digest) {
-            return Ok(Cow::Borrowed(grant));
+    fn grant(&self, digest: &Digest) -> Result<BlobGrant, Fault> {
+        if let Some(grant) = self.access().read.iter().find(|grant| grant.digest == *digest) {
+            return Ok(grant.clone());
         }
         let not_granted = || Fault::new("blob-not-granted", format!("the shard has no access to {digest}"));
-        let query = self.access.read_query.clone().ok_or_else(not_granted)?;
+        let query = self.access().read_query.clone().ok_or_else(not_granted)?;
         let bytes = match self.blobs.cache.bytes(digest) {
             Some(bytes) => bytes,
-            None => self.block_on(self.blobs.transfers.size(&self.access, digest, &query))?,
+            None => self.block_on(self.blobs.transfers.size(&self.access(), digest, &query))?,
         };
-        Ok(Cow::Owned(BlobGrant { digest: *digest, bytes, query }))
+        Ok(BlobGrant { digest: *digest, bytes, query })
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
@@ -227,7 +271,7 @@ impl ShardBlobs {
         if entry.next_download(&range).is_none() {
             return Ok(());
         }
-        let (grant, transfers) = (&*self.grant(&entry.digest)?, &self.blobs.transfers);
+        let (grant, transfers) = (&self.grant(&entry.digest)?, &self.blobs.transfers);
         self.block_on(async {
             loop {
                 // Whoever waits here finds the blocks that were downloaded in the meantime.
@@ -239,7 +283,7 @@ impl ShardBlobs {
                     let hashes = match entry.hashes.get() {
                         Some(hashes) => hashes,
                         None => {
-                            let hashes = transfers.block_hashes(&self.access, grant).await?;
+                            let hashes = transfers.block_hashes(&self.access(), grant).await?;
                             entry.hashes.get_or_init(|| hashes)
                         }
                     };
@@ -247,7 +291,7 @@ impl ShardBlobs {
                     Part::Blocks { range: next.clone(), hashes: &hashes[blocks] }
                 };
                 self.blobs.cache.reserve(entry, &next);
-                transfers.download(&self.access, grant, &part, file).await?;
+                transfers.download(&self.access(), grant, &part, file).await?;
                 entry.add(&next).map_err(disk_error)?;
             }
         })

@@ -1,7 +1,6 @@
 //! Tests of the cache and of streaming transfers, against a minimal HTTP server.
 
-use super::cache::CHUNK_BYTES;
-use super::cache::WHOLE_BYTES_MAX;
+use super::cache::{CHUNK_BYTES, WHOLE_BYTES_MAX};
 use super::*;
 use forge_projections::adapter::Blobs as _;
 use forge_protocol::blocks::BlockHasher;
@@ -113,7 +112,8 @@ impl Rig {
 
     /// Returns the access of a task, which lists no blobs.
     fn task(&self) -> ShardBlobs {
-        let access = BlobAccess { read: Vec::new(), read_query: Some(String::new()), ..(*self.shard().access).clone() };
+        let access =
+            BlobAccess { read: Vec::new(), read_query: Some(String::new()), ..(*self.shard().access()).clone() };
         ShardBlobs::new(self.blobs.clone(), access)
     }
 

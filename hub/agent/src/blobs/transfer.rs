@@ -258,6 +258,11 @@ impl Transfers {
     }
 }
 
+/// Returns whether an upload failed because it exceeds a limit, as it would on any agent.
+pub fn is_refusal(fault: &Fault) -> bool {
+    matches!(fault.code, ShardReportedFailed::OVER_QUOTA | "output-too-large")
+}
+
 /// Classifies the response to a failed request. Its status is not enough: an ended lease is a 409, like a full quota.
 fn classify(status: reqwest::StatusCode, body: &str) -> FetchError {
     let problem: serde_json::Value = serde_json::from_str(body).unwrap_or_default();

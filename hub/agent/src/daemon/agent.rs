@@ -3,21 +3,18 @@
 use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
+use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
-use crate::data_dir::Stored;
-use crate::data_dir::epoch_file;
 use crate::data_dir::running_file::RunningFile;
-use crate::session::End;
-use crate::session::{self, AgentState, Host, Order, ShardEvent};
+use crate::data_dir::{Stored, epoch_file};
+use crate::session::{self, AgentState, End, Host, Order, ShardEvent};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
-use forge_event::Digest;
-use forge_event::{AgentId, LeaseId};
+use forge_event::{AgentId, AttemptStatus, Digest, LeaseId};
 use forge_network::Identity;
-use forge_protocol::CachedBlobs;
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::{AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress, Welcome};
+use forge_protocol::{AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, Welcome};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -81,6 +78,7 @@ pub struct AgentHandle {
     phase: watch::Receiver<Phase>,
     task: JoinHandle<()>,
     counts: Arc<Mutex<ShardCounts>>,
+    pub(super) shutdown: Shutdown,
 }
 
 impl AgentHandle {
@@ -167,6 +165,14 @@ impl Host for LocalHost {
         self.work.cancel(lease);
     }
 
+    fn renew(&mut self, assign: Assign) {
+        self.work.renew(assign);
+    }
+
+    fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        self.work.status(lease)
+    }
+
     fn inventory(&self) -> Option<CachedBlobs> {
         self.work.blobs.inventory()
     }
@@ -192,7 +198,7 @@ impl Host for LocalHost {
     }
 
     fn draining(&mut self) {
-        self.work.running_file.disable();
+        self.work.drain();
     }
 
     fn save_session(&mut self, welcome: &Welcome) {
@@ -254,12 +260,12 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
         Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
-    let counts = work.counts.clone();
+    let (counts, shutdown) = (work.counts.clone(), work.shutdown.clone());
     let has_preferred_hub = config.hub.is_some();
     let host =
         LocalHost { work, stored, has_preferred_hub, folder: config.data, hub: String::new(), phase: phase_sender };
     let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
-    AgentHandle { agent, orders, phase, task, counts }
+    AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 
 async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {

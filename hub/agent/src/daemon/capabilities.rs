@@ -29,6 +29,7 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
     let pythons = if commands.projects.is_empty() { Vec::new() } else { interpreters::software(&config.pythons) };
     Capabilities {
         host: config.host.clone(),
+        time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
         cpu_class: cpu_class().into(),
         gpu: config.gpu.clone(),
         mem_bytes: config.memory_bytes,

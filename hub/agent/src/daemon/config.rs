@@ -43,6 +43,8 @@ pub struct AgentConfig {
     pub registry: Registry,
     /// Minimum time between checkpoints. If the agent is lost, another one resumes from the last checkpoint.
     pub checkpoint_interval: Duration,
+    /// How long the agent will take work for, if it has a time limit.
+    pub time_left: Option<Duration>,
 }
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,6 +70,7 @@ impl AgentConfig {
             software: Vec::new(),
             registry: Registry::standard(),
             checkpoint_interval: CHECKPOINT_INTERVAL,
+            time_left: None,
         }
     }
 

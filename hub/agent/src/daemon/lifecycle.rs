@@ -24,6 +24,8 @@ const STOP_DEADLINE: Duration = Duration::from_millis(500);
 /// Shards are abandoned this long before the time limit, or a quarter of it if that is less.
 const EXIT_MARGIN: Duration = Duration::from_secs(2);
 
+const ASKED: &str = "asked to stop";
+
 /// How [`Fleet::run`] enrols, and when it ends.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
@@ -74,9 +76,9 @@ impl Schedule {
 impl Fleet {
     /// Runs the agent in `config.data`, enrolling it first if necessary. It waits for as long as no hub is reachable.
     ///
-    /// The first of `stop_requests` drains the agent, and the second abandons its shards. `on_ready` is called at the
-    /// first connection, and again if the agent has had to enrol anew. Returns after an orderly stop, with the
-    /// connections of all agents of this `Fleet` closed.
+    /// The first of `stop_requests` drains the agent, and the second abandons its shards once tasks have had their
+    /// grace period. `on_ready` is called at the first connection, and again if the agent has had to enrol anew.
+    /// Returns after an orderly stop, with the connections of all agents of this `Fleet` closed.
     ///
     /// # Errors
     /// [`RunError`].
@@ -104,7 +106,9 @@ impl Fleet {
                     enrolled = self.enrol_when_reachable(token, data) => enrolled?,
                 }
             }
-            let agent = self.start(config.clone()).await?;
+            let agent = self
+                .start(AgentConfig { time_left: schedule.drain_at.map(|at| at - Instant::now()), ..config.clone() })
+                .await?;
             let mut has_connected = false;
             let ready = || {
                 has_connected = true;
@@ -167,7 +171,7 @@ async fn supervise(
     let (mut idle_since, mut seen) = (None::<Instant>, ShardCounts::default());
     let why = loop {
         tokio::select! { biased;
-            Some(()) = stop_requests.next() => break "asked to stop",
+            Some(()) = stop_requests.next() => break ASKED,
             stopped = agent.ended() => return Err(RunError::Stopped(stopped)),
             Ok(()) = agent.ready(), if idle_since.is_none() => {
                 idle_since = Some(Instant::now());
@@ -198,10 +202,19 @@ async fn supervise(
     }
     let timeout_at = options.drain_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let stop_at = timeout_at.into_iter().chain(schedule.stop_at).min();
+    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), why == ASKED);
+    let mut is_evicting = false;
     let stopped = loop {
         tokio::select! { biased;
             stopped = agent.drain() => break stopped,
-            Some(()) = stop_requests.next() => break abandon(agent).await,
+            Some(()) = stop_requests.next() => {
+                if std::mem::replace(&mut is_evicting, true) || !agent.shard_counts().has_tasks {
+                    break abandon(agent).await;
+                }
+                tracing::info!("stopping tasks; SIGTERM or Ctrl-C now cuts their grace period short");
+                agent.shutdown.evict(Instant::now().into_std());
+            }
+            () = tasks_delivered(agent), if is_evicting => break abandon(agent).await,
             () = until(stop_at) => break abandon(agent).await,
             () = tokio::time::sleep_until(summary.at) => summary.log(agent),
         }
@@ -224,6 +237,14 @@ impl Summary {
         counts.log_since(&self.counts);
         *self = Summary { at: Instant::now() + LOG_INTERVAL, counts };
     }
+}
+
+/// Waits until an agent's tasks have ended, and their results have had a moment to reach the hub.
+async fn tasks_delivered(agent: &AgentHandle) {
+    while agent.shard_counts().has_tasks {
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+    }
+    tokio::time::sleep(STOP_DEADLINE).await;
 }
 
 /// Stops an agent at once, even in the middle of a handshake.

@@ -3,15 +3,17 @@
 use super::message::{self, End, Profile, Ready, Report};
 use super::request::{Action, ProcessSpec, on_path};
 use super::{netcdf4, platform};
+use forge_adapters::command::checkpoint;
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
 use rustix::io::Errno;
-use rustix::process::{Pid, Resource, Rlimit, WaitOptions, geteuid, getuid, setrlimit, wait};
+use rustix::process::{Pid, Resource, Rlimit, Signal, WaitOptions, geteuid, getuid, setrlimit, wait};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A file that the agent has just written is busy while a child that another of its threads is starting has it open.
@@ -22,6 +24,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 pub fn main() -> io::Result<()> {
     let supervisor = message::parent_socket()?;
     let profile: Profile = message::receive(&supervisor)?;
+    let is_signalled = message::catch_sigterm()?;
     let ready: Ready = confine(&profile).map_err(|error| error.to_string());
     message::send(&supervisor, &ready)?;
     ready.map_err(io::Error::other)?;
@@ -32,7 +35,7 @@ pub fn main() -> io::Result<()> {
             Action::Netcdf4 { variable, first } => {
                 Report::new(End::Exited(netcdf4::main(variable.as_deref(), first)), false)
             }
-            Action::Exec(program) => run(&program, channel, &profile)?,
+            Action::Exec(program) => run(&program, channel, &profile, &is_signalled)?,
         };
         message::send(&supervisor, &report)?;
     }
@@ -55,7 +58,12 @@ fn confine(profile: &Profile) -> io::Result<()> {
 }
 
 /// Runs a program. A worker has a `channel`, and is the runner's last task.
-fn run(program: &ProcessSpec, channel: Option<OwnedFd>, profile: &Profile) -> io::Result<Report> {
+fn run(
+    program: &ProcessSpec,
+    channel: Option<OwnedFd>,
+    profile: &Profile,
+    is_signalled: &AtomicBool,
+) -> io::Result<Report> {
     let (is_command, is_worker) = (profile.commands.is_some(), channel.is_some());
     if is_command {
         // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
@@ -76,6 +84,9 @@ fn run(program: &ProcessSpec, channel: Option<OwnedFd>, profile: &Profile) -> io
             Err(error) => return Err(error.into()),
         }
     };
+    if is_signalled.load(Ordering::Relaxed) {
+        return Ok(Report::new(await_orphans(End::of(status)), false));
+    }
     let has_children = loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
@@ -83,6 +94,19 @@ fn run(program: &ProcessSpec, channel: Option<OwnedFd>, profile: &Profile) -> io
         }
     };
     Ok(Report::new(End::of(status), is_command && !is_worker && !has_children && platform::is_clean(profile)))
+}
+
+/// Lets all of a task's processes use the grace period. SIGTERM ends a wrapper script at once, while the program that
+/// it has started may be saving its state.
+fn await_orphans(mut end: End) -> End {
+    let (killed, saved) = (End::Signalled(Signal::TERM.as_raw()), End::Exited(checkpoint::EXIT_CODE.into()));
+    loop {
+        match wait(WaitOptions::empty()) {
+            Ok(Some((_, status))) if end == killed && End::of(status) == saved => end = End::of(status),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(_) => return end,
+        }
+    }
 }
 
 /// Starts a program as `execvp` would. `Command` could do the search, but would then use `fork`, which is slower.
@@ -98,7 +122,8 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
         let stdin = stdin.as_ref().map_or(Ok(Stdio::null()), |stdin| stdin.try_clone().map(Stdio::from));
         command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin.map_err(errno)?);
         if let Some(path) = &program.stdout {
-            command.stdout(File::create(path).map_err(errno)?);
+            // A task that resumes from a checkpoint has the start of this file.
+            command.stdout(File::options().create(true).append(true).open(path).map_err(errno)?);
         }
         if is_group_leader {
             command.process_group(0);

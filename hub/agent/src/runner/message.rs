@@ -19,6 +19,8 @@ use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// Enough for a profile that names every input of a job.
@@ -70,14 +72,19 @@ pub struct Order {
     pub is_worker: bool,
 }
 
-/// Asks the supervisor of a running worker for a [`Status`].
+/// What the agent can ask of the supervisor of a running task.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Measure;
+pub enum Request {
+    /// Answer with a [`Status`].
+    Measure,
+    /// Send SIGTERM, and SIGKILL after the grace period or after this long, whichever is sooner.
+    Terminate(Duration),
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Status {
-    /// What the worker has used since the last status, and how long to wait before the next [`Measure`].
-    Running { usage: Usage, interval: Duration },
+    /// What the worker has used since the last status, and how long to wait before the next [`Request::Measure`].
+    Running { usage: Usage, interval: Duration, is_interrupted: bool },
     /// The usage in a worker's report also counts from the last status.
     Ended(Report),
 }
@@ -126,14 +133,29 @@ pub struct Report {
     pub cpu_time: Duration,
     /// The largest sample, or 0 if the task ended before the first.
     pub peak_memory_bytes: u64,
+    /// Whether it was told to stop, by the agent or by whatever signals all of the agent's processes.
+    pub is_interrupted: bool,
     /// Whether the runner accepts another task. If not, it exits.
     pub(super) is_reusable: bool,
 }
 
 impl Report {
     pub(super) fn new(end: End, is_reusable: bool) -> Report {
-        Report { end, duration: Duration::ZERO, cpu_time: Duration::ZERO, peak_memory_bytes: 0, is_reusable }
+        Report {
+            end,
+            duration: Duration::ZERO,
+            cpu_time: Duration::ZERO,
+            peak_memory_bytes: 0,
+            is_interrupted: false,
+            is_reusable,
+        }
     }
+}
+
+/// Returns a flag that SIGTERM sets from now on, instead of ending this process. Programs do not inherit that.
+pub fn catch_sigterm() -> io::Result<Arc<AtomicBool>> {
+    let flag = Arc::default();
+    signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&flag)).map(|_| flag)
 }
 
 /// Returns the socket to the parent process. It is closed on `exec`, so programs do not inherit it.

@@ -28,6 +28,11 @@ pub trait Observer {
     /// Is called every few milliseconds.
     fn tick(&mut self) -> Result<(), Stop>;
 
+    /// Once the task has to stop in an orderly way, returns how much of its grace period it can have at most.
+    fn stop_within(&self) -> Option<Duration> {
+        None
+    }
+
     /// Receives what the task wrote to its standard output (`stream` 0) or standard error (1).
     fn output(&mut self, _stream: usize, _bytes: &[u8]) -> Result<(), Stop> {
         Ok(())
@@ -49,6 +54,8 @@ pub struct Runner {
     pipes: Vec<PipeReader>,
     buffer: Vec<u8>,
     is_reaped: bool,
+    /// Whether the supervisor has been asked to stop its task. It then takes no other.
+    is_terminating: bool,
 }
 
 impl Runner {
@@ -92,7 +99,7 @@ impl Runner {
         let mut command = Command::new(program);
         command.arg0("forge-runner").arg(SUPERVISE).env_clear().current_dir(base);
         let process = command.stdin(OwnedFd::from(theirs)).stdout(stdout).stderr(stderr).spawn()?;
-        Ok(Runner { process, socket, pipes, buffer: vec![0; READ_BYTES], is_reaped: false })
+        Ok(Runner { process, socket, pipes, buffer: vec![0; READ_BYTES], is_reaped: false, is_terminating: false })
     }
 
     /// Whether the runner accepts another task.
@@ -103,7 +110,7 @@ impl Runner {
     /// Runs a task. None of its processes is left when this returns.
     pub fn run(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         let report = self.exchange(order, observer);
-        if !report.as_ref().is_ok_and(|report| report.is_reusable) {
+        if self.is_terminating || !report.as_ref().is_ok_and(|report| report.is_reusable) {
             self.stop();
         }
         let report = report?;
@@ -125,6 +132,11 @@ impl Runner {
 
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         message::send(&self.socket, order).map_err(lost)?;
+        while !self.poll(observer)? {
+            if let Some(time_max) = observer.stop_within() {
+                self.terminate(time_max);
+            }
+        }
         match self.status(observer)? {
             Status::Ended(report) => Ok(report),
             Status::Running { .. } => Err(lost(io::Error::other("unexpected message"))),
@@ -152,13 +164,25 @@ impl Runner {
 
     /// Waits until the supervisor sends a message or exits.
     fn await_answer(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
-        loop {
-            let has_input = message::await_input(&Vec::from_iter(self.sources()), TICK_INTERVAL).map_err(lost)?;
-            if has_input[0] {
-                return Ok(());
-            }
+        while !self.poll(observer)? {}
+        Ok(())
+    }
+
+    /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
+    fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
+        let has_input = message::await_input(&Vec::from_iter(self.sources()), TICK_INTERVAL).map_err(lost)?;
+        if !has_input[0] {
             self.read_pipes(&has_input[1..], observer)?;
             observer.tick()?;
+        }
+        Ok(has_input[0])
+    }
+
+    /// Starts the running task's grace period, unless that has been done.
+    pub fn terminate(&mut self, time_max: Duration) {
+        if !std::mem::replace(&mut self.is_terminating, true) {
+            // This fails if the supervisor has exited, and then its report is waiting.
+            let _ = message::send(&self.socket, &message::Request::Terminate(time_max));
         }
     }
 

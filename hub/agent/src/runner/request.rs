@@ -64,13 +64,20 @@ pub struct Limits {
     pub scratch_bytes: Option<u64>,
     /// Wall-clock time.
     pub time: Duration,
+    /// The time between SIGTERM and SIGKILL.
+    pub grace_period: Duration,
 }
 
 impl Limits {
     /// Returns the limits for a shard with this reservation, in which 0 means no limit.
     pub fn new(reserved: Resources, time: Duration) -> Limits {
         let limit = |bytes: u64| (bytes > 0).then_some(bytes);
-        Limits { memory_bytes: limit(reserved.memory_bytes), scratch_bytes: limit(reserved.scratch_bytes), time }
+        Limits {
+            memory_bytes: limit(reserved.memory_bytes),
+            scratch_bytes: limit(reserved.scratch_bytes),
+            time,
+            grace_period: Duration::ZERO,
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
-use super::message::{self, Context, End, HOME, Measure, Order, Profile, Ready, Report, Status, TMP, Usage, WORK};
+use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
 use std::io;
@@ -8,6 +8,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The interval between memory samples. A sample would add noticeably to the cost of a shorter task.
@@ -51,6 +53,16 @@ struct Confined {
     /// The CPU time that has been reported.
     cpu_time: Duration,
     is_reaped: bool,
+    /// Whether this process has received SIGTERM during the current task.
+    is_signalled: Arc<AtomicBool>,
+    /// Set once the task has been told to stop.
+    stopping: Option<Stopping>,
+}
+
+#[derive(Clone, Copy)]
+struct Stopping {
+    kill_at: Instant,
+    is_timeout: bool,
 }
 
 impl Confined {
@@ -64,7 +76,15 @@ impl Confined {
         let mut command = Command::new(platform::own_executable()?);
         command.arg0("forge-runner").arg(CONFINE).stdin(OwnedFd::from(theirs));
         let pid = Pid::from_child(&command.spawn().context("start the confined process")?);
-        Ok(Confined { pid, socket, profile, cpu_time: Duration::ZERO, is_reaped: false })
+        Ok(Confined {
+            pid,
+            socket,
+            profile,
+            cpu_time: Duration::ZERO,
+            is_reaped: false,
+            is_signalled: message::catch_sigterm()?,
+            stopping: None,
+        })
     }
 
     fn serve(&mut self, agent: &UnixStream) -> io::Result<()> {
@@ -83,21 +103,45 @@ impl Confined {
 
     fn run(&mut self, order: &Order, channel: Option<OwnedFd>, agent: &UnixStream) -> io::Result<Report> {
         let start = Instant::now();
+        self.is_signalled.store(false, Ordering::Relaxed);
         message::send_order(&self.socket, order, channel)?;
         let mut peak_memory_bytes = 0;
         let Report { end, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
         let duration = start.elapsed();
+        let is_reusable = is_reusable && self.stopping.is_none();
         let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
         let cpu_time = self.unreported(total);
         if !is_reusable {
             self.kill();
         }
         let end = match end {
+            _ if self.stopping.is_some_and(|stopping| stopping.is_timeout) => End::TimeExceeded,
             End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::ScratchExceeded,
             End::Exited(_) if self.exceeds_scratch(order) => End::ScratchExceeded,
             end => end,
         };
-        Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_reusable })
+        Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_interrupted: self.is_interrupted(), is_reusable })
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.stopping.is_some_and(|stopping| !stopping.is_timeout)
+    }
+
+    /// Starts the task's grace period, or shortens it to `time_max`.
+    fn terminate(&mut self, time_max: Duration, is_timeout: bool) {
+        // Slurm and systemd signal every process themselves, and some programs take a second SIGTERM as an order to
+        // abort.
+        if self.stopping.is_none() && !self.is_signalled.load(Ordering::Relaxed) {
+            for pid in usage::descendants() {
+                let _ = kill_process(pid, Signal::TERM);
+            }
+            if !cfg!(target_os = "linux") {
+                let _ = kill_process_group(getpid(), Signal::TERM);
+            }
+        }
+        let kill_at = Instant::now() + self.profile.limits.grace_period.min(time_max);
+        let stopping = self.stopping.get_or_insert(Stopping { kill_at, is_timeout });
+        stopping.kill_at = stopping.kill_at.min(kill_at);
     }
 
     /// Returns the part of the `total` CPU time that has not been reported yet.
@@ -117,13 +161,20 @@ impl Confined {
         let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
         let (mut scratch_due, mut interval) = (start + scratch_interval, INTERVAL);
         loop {
-            let timeout = if order.is_worker { SLOW_INTERVAL_MAX } else { interval };
+            let timeout = if order.is_worker && self.stopping.is_none() { SLOW_INTERVAL_MAX } else { interval };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
-            if has_input[0] {
-                message::receive::<Measure>(agent).map_err(|_| io::Error::other("the agent abandoned the task"))?;
+            let request = has_input[0]
+                .then(|| message::receive(agent))
+                .transpose()
+                .map_err(|_| io::Error::other("the agent abandoned the task"))?;
+            if self.is_signalled.load(Ordering::Relaxed) {
+                self.terminate(Duration::MAX, false);
             }
             if has_input[1] {
                 return message::receive(&self.socket).or_else(|_| Ok(Report::new(self.reap()?, false)));
+            }
+            if let Some(Request::Terminate(time_max)) = request {
+                self.terminate(time_max, false);
             }
             let sampled = Instant::now();
             *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid));
@@ -132,7 +183,10 @@ impl Confined {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
             if start.elapsed() > limits.time {
-                return Ok(Report::new(End::TimeExceeded, false));
+                self.terminate(Duration::MAX, true);
+            }
+            if self.stopping.is_some_and(|stopping| stopping.kill_at <= Instant::now()) {
+                return Ok(Report::new(End::Signalled(Signal::KILL.as_raw()), false));
             }
             let walked = Instant::now();
             if walked > scratch_due {
@@ -141,10 +195,10 @@ impl Confined {
                 }
                 scratch_due = walked + scratch_interval.max(walked.elapsed() * SAMPLE_COST_FACTOR);
             }
-            if has_input[0] {
+            if let Some(Request::Measure) = request {
                 let cpu_time = self.unreported(usage::cpu_time(self.pid));
                 let usage = Usage { cpu_time, peak_memory_bytes: std::mem::take(peak_memory_bytes) };
-                message::send(agent, &Status::Running { usage, interval })?;
+                message::send(agent, &Status::Running { usage, interval, is_interrupted: self.is_interrupted() })?;
             }
         }
     }

@@ -39,6 +39,8 @@ pub struct Worker {
     /// Does not block. `None` once the program has closed it.
     channel: Option<UnixStream>,
     end: Option<End>,
+    /// See `Report::is_interrupted`.
+    pub is_interrupted: bool,
     /// Since the last call of [`Worker::take_usage`].
     usage: Usage,
     measure_at: Instant,
@@ -59,7 +61,16 @@ impl Worker {
         message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
         let (usage, attended) = (Usage::default(), Instant::now());
         let measure_at = attended + sample_interval(Duration::ZERO);
-        Ok(Worker { runner, _workspace: workspace, channel: Some(channel), end: None, usage, measure_at, attended })
+        Ok(Worker {
+            runner,
+            _workspace: workspace,
+            channel: Some(channel),
+            end: None,
+            is_interrupted: false,
+            usage,
+            measure_at,
+            attended,
+        })
     }
 
     /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
@@ -118,7 +129,12 @@ impl Worker {
         observer.tick()?;
         let now = Instant::now();
         if now > deadline {
+            self.terminate(Duration::MAX, observer)?;
+            self.is_interrupted = false;
             return Err(Halt::Ended(End::TimeExceeded));
+        }
+        if let Some(time_max) = observer.stop_within() {
+            return Err(Halt::Ended(self.terminate(time_max, observer)?));
         }
         if now >= self.measure_at {
             self.measure(observer)?;
@@ -137,6 +153,19 @@ impl Worker {
         Ok(is_channel_ready)
     }
 
+    /// Gives the program SIGTERM and its grace period, and waits until it has ended.
+    fn terminate(&mut self, time_max: Duration, observer: &mut dyn Observer) -> Result<End, Stop> {
+        self.runner.terminate(time_max);
+        // A program that survives the signal exits when it next reads a request.
+        let _ = self.channel.as_ref().map(|channel| channel.shutdown(std::net::Shutdown::Write));
+        loop {
+            match &self.end {
+                Some(end) => return Ok(end.clone()),
+                None => self.receive_status(observer)?,
+            }
+        }
+    }
+
     /// Has the supervisor sample the program's usage, and end the program if it exceeds a limit.
     ///
     /// # Errors
@@ -146,19 +175,20 @@ impl Worker {
             return Ok(());
         }
         // This fails if the supervisor has exited, and then its report is waiting.
-        let _ = message::send(self.runner.socket(), &message::Measure);
+        let _ = message::send(self.runner.socket(), &message::Request::Measure);
         self.receive_status(observer)
     }
 
     fn receive_status(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         let usage = match self.runner.status(observer)? {
-            Status::Running { usage, interval } => {
+            Status::Running { usage, interval, is_interrupted } => {
+                self.is_interrupted = is_interrupted;
                 self.attended = Instant::now();
                 self.measure_at = self.attended + interval;
                 usage
             }
             Status::Ended(report) => {
-                self.end = Some(report.end);
+                (self.end, self.is_interrupted) = (Some(report.end), report.is_interrupted);
                 Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes }
             }
         };

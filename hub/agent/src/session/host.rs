@@ -1,10 +1,8 @@
 //! What a session needs from the machine that it runs on.
 
-use forge_event::Digest;
-use forge_event::LeaseId;
-use forge_protocol::CachedBlobs;
+use forge_event::{AttemptStatus, Digest, LeaseId};
 use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::{Assign, AttemptOutcome, HubAddress, Welcome};
+use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, Welcome};
 
 /// An event from a running shard.
 #[derive(Debug)]
@@ -16,12 +14,17 @@ pub enum ShardEvent {
         result: Vec<u8>,
     },
     Ended(LeaseId, AttemptOutcome),
+    /// A task that was cancelled has stopped, and this result says where its logs are.
+    Salvaged(LeaseId, Vec<u8>),
 }
 
 /// Runs a session's shards and persists the agent's state. Simulations provide their own implementation.
 pub trait Host: Send {
     /// Accepts an assignment. Returns the outcome if the shard finished immediately.
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome>;
+
+    /// Receives the assignment of a shard that is still running from an earlier session.
+    fn renew(&mut self, _: Assign) {}
 
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);
@@ -34,6 +37,11 @@ pub trait Host: Send {
 
     /// Returns how far a shard has got, or 0 if it has not started.
     fn progress_permille(&self, lease: LeaseId) -> u16;
+
+    /// Returns the phase of a task that has been under way for long enough to report it.
+    fn status(&self, _: LeaseId) -> Option<AttemptStatus> {
+        None
+    }
 
     /// Returns what a task has printed, which is nothing if it has not started or has already delivered its result.
     fn read_log(&self, request: LogRequest) -> LogPart {

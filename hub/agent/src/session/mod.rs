@@ -65,12 +65,13 @@ impl<H: Host> AgentState<H> {
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
     ///
-    /// After the longest grace period they are stopped, because the hub has given them to other agents.
+    /// After the longest grace period they are stopped, because the hub has given them to other agents. Tasks go on,
+    /// since the agent gets those back unless another has started them.
     pub async fn while_offline<T>(&mut self, future: impl Future<Output = T>) -> T {
         let give_up_at = self.offline_since + Duration::from_millis(GRACE_MS_MAX);
         tokio::pin!(future);
         loop {
-            let is_working = self.machine.unfinished().next().is_some();
+            let is_working = self.disposable().next().is_some();
             tokio::select! {
                 biased;
                 output = &mut future => return output,
@@ -78,14 +79,18 @@ impl<H: Host> AgentState<H> {
                     self.machine.handle_finished(lease, outcome);
                 },
                 () = tokio::time::sleep_until(give_up_at), if is_working => {
-                    tracing::warn!(agent = %self.machine.agent(), "disconnected for too long; stopping all shards");
-                    for lease in self.machine.unfinished().collect::<Vec<_>>() {
+                    tracing::warn!(agent = %self.machine.agent(), "disconnected for too long; stopping shards");
+                    for lease in self.disposable().collect::<Vec<_>>() {
                         self.machine.handle_cancel(lease);
                         self.host.cancel(lease);
                     }
                 }
             }
         }
+    }
+
+    fn disposable(&self) -> impl Iterator<Item = LeaseId> {
+        self.machine.unfinished().filter(|lease| self.host.status(*lease).is_none())
     }
 
     /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
@@ -131,7 +136,9 @@ async fn open<'a, C: Connection, H: Host>(
     connection: &'a C,
     agent: &'a mut AgentState<H>,
 ) -> Result<Session<'a, C, H>, End> {
-    let hello = agent.machine.hello(agent.slots, agent.capabilities.clone());
+    let time_left =
+        agent.capabilities.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
+    let hello = agent.machine.hello(agent.slots, Capabilities { time_left, ..agent.capabilities.clone() });
     let exchange = async {
         let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
         send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.map_err(|_| End::of(connection, false))?;
@@ -238,6 +245,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     async fn handle_shard(&mut self, event: ShardEvent) -> Result<(), End> {
         match event {
             ShardEvent::Checkpoint { lease, cells, result } => self.send_checkpoint(lease, cells, result).await,
+            ShardEvent::Salvaged(lease, bytes) => self.send_control(&AgentToHub::Salvaged { lease, bytes }).await,
             ShardEvent::Ended(lease, outcome) => {
                 if self.agent.machine.handle_finished(lease, outcome)
                     && let Some(send) = self.streams.remove(&lease)
@@ -306,7 +314,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             let shards = self.agent.progress();
             if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
                 self.reported = Some(load);
-                self.send_control(&AgentToHub::Report { load_permille: load, shards }).await?;
+                let attempts = shards.iter().filter_map(|(lease, _)| self.agent.host.status(*lease)).collect();
+                self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts }).await?;
             }
         }
         Ok(())
@@ -370,6 +379,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                         None => drop(self.streams.insert(lease, send)),
                     },
                     AssignAction::AlreadyRunning => {
+                        self.agent.host.renew(assign);
                         self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), false);
                     }
                     AssignAction::SendOutcome => self.send_outcome(lease, send),

@@ -20,6 +20,8 @@ pub(crate) struct ShardCounts {
     pub failed: u64,
     pub cancelled: u64,
     pub running: u64,
+    /// Whether any of those is a task.
+    pub has_tasks: bool,
 }
 
 impl ShardCounts {

@@ -1,12 +1,13 @@
 //! What a running shard sees of its agent: blobs, cancellation, progress and checkpoints.
 
 use super::report::Report;
-use crate::attempt::{Attempt, Placement};
+use crate::attempt::{Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, NoBlobs};
+use forge_protocol::TaskTerms;
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -46,10 +47,13 @@ impl ShardHost {
         placement: Placement,
         blobs: Option<ShardBlobs>,
         checkpoints: Checkpoints,
+        terms: Option<TaskTerms>,
+        shutdown: Shutdown,
     ) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
-        let attempt = Some(Arc::new(Attempt::new(checkpoints.lease, blobs).placed(placement)));
+        let attempt =
+            Some(Arc::new(Attempt::new(checkpoints.lease, blobs).placed(placement).with_terms(terms, shutdown)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 
@@ -63,6 +67,14 @@ impl ShardHost {
 
     pub(crate) fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.attempt().is_some_and(Attempt::is_revoked)
+    }
+
+    pub(crate) fn is_task(&self) -> bool {
+        self.attempt().and_then(Attempt::terms).is_some()
     }
 
     /// Returns how far the shard is, from 0 to 1000. It never decreases.

@@ -6,13 +6,14 @@ mod packs;
 pub(crate) mod pool;
 mod report;
 
-use crate::attempt::Placement;
+use crate::attempt::{Attempt, Placement, Shutdown};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;
 use crate::session::ShardEvent;
 use activity::{FailureLog, ShardCounts};
-use forge_event::{EventIndex, LeaseId, Resources, ShardReportedFailed};
+use forge_adapters::command::{Outcome, TaskResult};
+use forge_event::{AttemptStatus, EventIndex, LeaseId, Resources, ShardReportedFailed};
 use forge_kernels::host::Stop;
 use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, HAND_BACK_AFTER_MS, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
@@ -26,6 +27,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+const SHUTTING_DOWN: &str = "the agent was shutting down";
 
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
@@ -41,8 +44,8 @@ pub(crate) struct Work {
     /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
     running: BTreeMap<LeaseId, ShardHost>,
     packs: Packs,
-    /// Results of `running` shards that have yet to be passed on.
-    ended: VecDeque<(LeaseId, Result<Vec<u8>, Stop>)>,
+    /// What has yet to be passed on.
+    events: VecDeque<ShardEvent>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
     pub running_file: RunningFile,
@@ -53,6 +56,7 @@ pub(crate) struct Work {
     checkpoint_interval: Duration,
     /// Shared with the agent's handle.
     pub counts: Arc<Mutex<ShardCounts>>,
+    pub shutdown: Shutdown,
     failures: FailureLog,
 }
 
@@ -76,7 +80,7 @@ impl Work {
             hand_back_times: VecDeque::new(),
             running: BTreeMap::new(),
             packs: Packs::default(),
-            ended: VecDeque::new(),
+            events: VecDeque::new(),
             successors: BTreeMap::new(),
             running_file,
             report_sender,
@@ -84,6 +88,7 @@ impl Work {
             blobs,
             checkpoint_interval,
             counts: Arc::default(),
+            shutdown: Shutdown::default(),
             failures: FailureLog::default(),
         }
     }
@@ -119,6 +124,9 @@ impl Work {
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
         }
+        if assign.task.is_some() && self.shutdown.has_begun() {
+            return Some(handed_back(SHUTTING_DOWN));
+        }
         let hand_back = assign.may_hand_back.then_some(assign.lease);
         if let Err(error) = self.queue.push(assign) {
             return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
@@ -134,19 +142,46 @@ impl Work {
         self.queue.withdraw(lease);
         self.hand_back_times.retain(|(_, waiting)| *waiting != lease);
         self.successors.remove(&lease);
-        if let Some(host) = self.running.get(&lease) {
+        self.events.retain(|event| !matches!(event, ShardEvent::Ended(ended, _) if *ended == lease));
+        if let Some(host) = self.running.get(&lease)
+            && !host.attempt().is_some_and(Attempt::revoke)
+        {
             host.cancel();
         }
         self.start_waiting();
     }
 
+    /// Takes the blob access for a shard that was assigned in an earlier session.
+    pub(crate) fn renew(&self, assign: Assign) {
+        let blobs = self.running.get(&assign.lease).and_then(|host| host.attempt()?.blobs());
+        if let Some((blobs, access)) = blobs.zip(assign.blobs) {
+            blobs.renew(access);
+        }
+    }
+
+    /// Starts no more tasks, and hands back those that are waiting.
+    pub(crate) fn drain(&mut self) {
+        self.running_file.disable();
+        self.shutdown.begin(std::time::Instant::now(), None, false);
+        self.hand_back_times.clear();
+        for lease in
+            Vec::from_iter(self.queue.waiting().filter(|assign| assign.task.is_some()).map(|assign| assign.lease))
+        {
+            self.queue.withdraw(lease);
+            self.events.push_back(ShardEvent::Ended(lease, handed_back(SHUTTING_DOWN)));
+        }
+        self.start_waiting();
+    }
+
+    pub(crate) fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        self.running.get(&lease)?.attempt()?.status()
+    }
+
     /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {
-            while let Some((lease, result)) = self.ended.pop_front() {
-                if let Some(outcome) = self.end(lease, result) {
-                    return ShardEvent::Ended(lease, outcome);
-                }
+            if let Some(event) = self.events.pop_front() {
+                return event;
             }
             let now = Instant::now();
             if let Some((_, lease)) = self.hand_back_times.pop_front_if(|(at, _)| *at <= now) {
@@ -179,9 +214,9 @@ impl Work {
             }
             Report::Uploaded(job, results) => {
                 self.packs.uploaded(job);
-                self.ended.extend(results);
+                results.into_iter().for_each(|(lease, result)| self.end(lease, result));
             }
-            Report::Ended(lease, result) => self.ended.push_back((lease, result)),
+            Report::Ended(lease, result) => self.end(lease, result),
         }
         None
     }
@@ -193,15 +228,24 @@ impl Work {
         self.running_file.remove(lease);
     }
 
-    /// Forgets a shard that has ended, and returns the outcome to report for its lease, if any.
-    fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) -> Option<AttemptOutcome> {
-        let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
+    /// Forgets a shard that has ended, and queues what there is to report for its lease.
+    fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) {
+        let host = self.running.remove(&lease).unwrap_or_default();
         self.release(lease);
-        if is_cancelled {
-            self.count(|counts| counts.cancelled += 1);
-            return self.successors.remove(&lease).and_then(|assign| self.start(assign));
-        }
-        Some(outcome(result)).inspect(|outcome| self.record(lease, outcome))
+        let outcome = match result {
+            _ if host.is_cancelled() || host.is_revoked() => {
+                self.count(|counts| counts.cancelled += 1);
+                let logs = result.ok().filter(|_| host.is_task()).and_then(|bytes| TaskResult::decode(&bytes));
+                self.events.extend(
+                    logs.map(|logs| ShardEvent::Salvaged(lease, logs.without_products(Outcome::Interrupted).encode())),
+                );
+                self.successors.remove(&lease).and_then(|assign| self.start(assign))
+            }
+            // Whatever is stopping the agent may have killed the sandbox, or an installer.
+            Err(_) if host.is_task() && self.shutdown.has_begun() => Some(handed_back(SHUTTING_DOWN)),
+            _ => Some(outcome(result)).inspect(|outcome| self.record(lease, outcome)),
+        };
+        self.events.extend(outcome.map(|outcome| ShardEvent::Ended(lease, outcome)));
     }
 
     /// Gives up a shard that has not started, so that an agent with a free core can run it.
@@ -210,13 +254,17 @@ impl Work {
         self.queue.withdraw(lease);
         self.start_waiting();
         let detail = format!("the agent had no free core within {} s", HAND_BACK_AFTER_MS / 1000);
-        outcome(Err(Stop::failed(ShardReportedFailed::NOT_STARTED_IN_TIME, detail)))
+        handed_back(&detail)
     }
 
     /// Returns what a task has printed so far.
     pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
         // A cancelled run may belong to a job that had the same ID before the cluster was recovered.
-        let logs = self.running.get(&lease).filter(|host| !host.is_cancelled()).and_then(|host| host.attempt()?.logs());
+        let logs = self
+            .running
+            .get(&lease)
+            .filter(|host| !host.is_cancelled() && !host.is_revoked())
+            .and_then(|host| host.attempt()?.logs());
         // A log that cannot be read fails its attempt when that ends.
         logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
     }
@@ -245,7 +293,8 @@ impl Work {
             let free = self.queue.free();
             let room = if assign.resources.gpus > 0 { Resources { gpus: 0, ..free } } else { free };
             let placement = Placement { incarnation: self.incarnation, project: assign.project, room };
-            let host = ShardHost::new(assign.resources, placement, blobs, checkpoints);
+            let host =
+                ShardHost::new(assign.resources, placement, blobs, checkpoints, assign.task, self.shutdown.clone());
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(ReadyShard {
                 lease: assign.lease,
@@ -256,7 +305,8 @@ impl Work {
                 reports: self.report_sender.clone(),
             });
         }
-        self.count(|counts| counts.running = self.running.len() as u64);
+        let has_tasks = self.running.values().any(ShardHost::is_task);
+        self.count(|counts| (counts.running, counts.has_tasks) = (self.running.len() as u64, has_tasks));
     }
 }
 
@@ -266,6 +316,10 @@ impl Drop for Work {
         self.running.values().for_each(ShardHost::cancel);
         self.running_file.disable();
     }
+}
+
+fn handed_back(why: &str) -> AttemptOutcome {
+    outcome(Err(Stop::failed(ShardReportedFailed::NOT_STARTED_IN_TIME, why)))
 }
 
 /// Converts an executor's result into the outcome reported to the hub.

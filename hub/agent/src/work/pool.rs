@@ -92,7 +92,9 @@ fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) ->
     let finished = shard.host.attempt().map_or(Ok(None), |attempt| Finished::of(attempt, &result, started))?;
     match finished {
         None => Ok(Report::Ended(shard.lease, Ok(result))),
-        Some(finished) if finished.is_small() => Ok(Report::Packed(Box::new(finished.into_member()?))),
+        Some(finished) if finished.is_small() && !shard.host.is_revoked() => {
+            Ok(Report::Packed(Box::new(finished.into_member()?)))
+        }
         Some(finished) => {
             let _ = shard.reports.blocking_send(Report::Uploading(shard.lease));
             Ok(Report::Ended(shard.lease, Ok(finished.upload_alone()?)))

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 fn first_step(failure: Failure) -> Suggestion {
     let stage = Stage {
+        needs: Default::default(),
+        added_spec: None,
         shards: Run { first: 0, last: 0 },
         plan_body: [].into(),
         planned: EventIndex(6),

@@ -31,6 +31,7 @@ pub fn name(field: &str) -> String {
         "inputs" | "file_parameters" => "input".into(),
         "outputs" | "labels" | "regions" => field.trim_end_matches('s').into(),
         "mem_bytes_min" => "memory".into(),
+        _ if let Some(flag) = field.strip_suffix("_from") => name(flag),
         "scratch_bytes_min" => "disk".into(),
         _ => field.replace('_', "-"),
     }
@@ -124,6 +125,8 @@ impl Flag {
     fn parse(&self, text: &str) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
         Ok(match &self.field.value {
             _ if text == "none" && self.object == Some("limits") => Value::Null,
+            // `forge run` takes these from a column.
+            _ if text.starts_with('{') && matches!(&*self.name, "cpus" | "memory" | "time-limit") => text.into(),
             Type::Boolean => true.into(),
             Type::Map(_) if self.removes => json!({text: null}),
             Type::Map(_) => text.split_once('=').map(|(key, value)| json!({key: value})).ok_or("expected KEY=VALUE")?,
@@ -209,7 +212,7 @@ mod tests {
 
     #[test]
     fn options_are_shown_as_they_were_given() {
-        let line = "--time-limit 1h --max-memory 4GiB --network";
+        let line = "--time-limit 1h --grace-period 30s --max-memory 4GiB --network";
         let options = TaskOptions::read(&given::<TaskOptions>(line).expect("valid flags")).expect("valid options");
         assert_eq!(show(&TaskOptions::fields(), &json!(options)).join(" "), line);
     }

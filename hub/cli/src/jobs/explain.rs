@@ -20,6 +20,11 @@ const COLUMNS: &[Column<Explanation>] = &[
         let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);
         join(failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),
+    column("earlier", |explanation| {
+        join(&explanation.earlier_attempts, "\n", |earlier| {
+            format!("attempt {} on {}: {}", earlier.attempt, earlier.agent, earlier.detail)
+        })
+    }),
     // The agents for a job, or the jobs for an agent, that remain after each filter.
     column("candidates", |explanation| {
         join(&explanation.funnel, " → ", |step| format!("{} {}", step.remaining, step.filter))

@@ -7,6 +7,7 @@ mod daemon;
 mod deletion;
 mod files;
 mod fleet;
+mod interruption;
 mod pruning;
 mod run;
 mod sweeps;

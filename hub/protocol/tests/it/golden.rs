@@ -1,6 +1,6 @@
 //! Compares one encoded frame per message with `golden/frames.txt`.
 
-use forge_event::*;
+use forge_event::{AttemptStatus, DurationMs, Phase, *};
 use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::Secret;
 use forge_protocol::*;
@@ -24,6 +24,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         region: "eu".into(),
         software: vec!["ffmpeg-5.1".into()],
         commands: forge_event::CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
+        time_left: None,
     };
     let hello = Hello {
         protocol: PROTOCOL_VERSION,
@@ -41,7 +42,20 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
     vec![
         ("hello", AgentToHub::Hello(hello)),
         ("signature", AgentToHub::SignResults(Signature { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
-        ("report", AgentToHub::Report { load_permille: 250, shards: vec![(lease(), 125)] }),
+        (
+            "report",
+            AgentToHub::Report {
+                load_permille: 250,
+                shards: vec![(lease(), 125)],
+                attempts: vec![AttemptStatus {
+                    lease: lease(),
+                    phase: Phase::Running,
+                    ran: DurationMs(1500),
+                    batch_size: Some(3),
+                }],
+            },
+        ),
+        ("salvaged", AgentToHub::Salvaged { lease: lease(), bytes: vec![1, 2, 3] }),
         ("draining", AgentToHub::Draining),
         ("leaving", AgentToHub::Leaving),
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
@@ -98,6 +112,11 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
             read: vec![BlobGrant { digest: Digest([3; 32]), bytes: 7, query: "op=get&sig=00".into() }],
             read_query: Some("op=task&sig=02".into()),
             write_query: "op=keep&sig=01".into(),
+        }),
+        task: Some(forge_protocol::TaskTerms {
+            batch_size: 4,
+            time_left: DurationMs(60_000),
+            checkpoint: Some(Digest::of(b"state")),
         }),
     };
     let enrolled = Enrolled { agent: AgentId(37), provider: ProviderId(12), cluster: Digest([8; 32]), hubs: hubs() };

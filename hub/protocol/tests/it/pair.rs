@@ -240,6 +240,7 @@ impl Rig {
                         resources: forge_event::Resources::one_core(0),
                         payload: vec![],
                         blobs: None,
+                        task: None,
                     };
                     self.to_agent.push_back((lease, HubToAgent::Assign(assign)));
                 }

@@ -137,7 +137,7 @@ impl<C: Connection> Session<'_, C> {
         let checks = settled.unwrap_or(checks);
         match settled.is_none().then(|| self.jobs.blob_checks(self.hub, lease)).flatten() {
             Some(blob_checks) => {
-                let checked = blob_checks.run(self.dispatcher.clone(), bytes, checks);
+                let checked = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
                 self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
             }
             None => drop(self.machine.handle_result(Delivery { lease, digest, bytes, checks })),

@@ -3,7 +3,8 @@
 use super::Session;
 use crate::dispatcher::streams::StreamResult;
 use forge_api::running::AttemptProgress;
-use forge_event::{DurationMs, LeaseId, Timestamp};
+use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
+use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Fact, LeaseId, Timestamp};
 use forge_network::Connection;
 use forge_projections::Command;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -22,7 +23,12 @@ pub(super) struct LastReport {
 }
 
 impl<C: Connection> Session<'_, C> {
-    pub(super) fn handle_report(&mut self, load_permille: u16, mut shards: Vec<(LeaseId, u16)>) {
+    pub(super) fn handle_report(
+        &mut self,
+        load_permille: u16,
+        mut shards: Vec<(LeaseId, u16)>,
+        mut attempts: Vec<AttemptStatus>,
+    ) {
         let Some(registered) = &self.registered else { return };
         registered.report(load_permille);
         let arrived = Instant::now();
@@ -43,15 +49,50 @@ impl<C: Connection> Session<'_, C> {
         });
         self.last_report = Some(LastReport { arrived, log_time });
         if let Some(renewal) = renewal {
-            let hub = self.hub.clone();
-            self.push(async move {
-                // The next report tries again.
-                if let Err(error) = hub.command(Command::Fact(renewal.into())).await {
-                    tracing::debug!(?error, "leases not renewed");
-                }
-                StreamResult::NothingToDo
-            });
+            self.record(renewal.into());
         }
+        attempts.truncate(shards.len());
+        self.hub.read(|world| attempts.retain(|status| world.is_news(self.agent, status)));
+        attempts.truncate(LISTED_ATTEMPTS_MAX);
+        if !attempts.is_empty() {
+            self.record(AttemptsObserved { agent: self.agent, epoch: self.epoch, attempts }.into());
+        }
+    }
+
+    /// Proposes a fact that the next report repeats if it is not recorded.
+    fn record(&mut self, fact: Fact) {
+        let hub = self.hub.clone();
+        self.push(async move {
+            if let Err(error) = hub.command(Command::Fact(fact)).await {
+                tracing::debug!(?error, "report not recorded");
+            }
+            StreamResult::NothingToDo
+        });
+    }
+
+    /// Records where the logs of an interrupted attempt are, if that passes the checks of a result.
+    pub(super) fn handle_salvaged(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId, bytes: Vec<u8>) {
+        let (agent, dispatcher) = (self.agent, self.dispatcher.clone());
+        if bytes.len() > SALVAGED_BYTES_MAX
+            || self.machine.holds(lease)
+            || self.hub.read(|world| world.upload_grant(agent, lease)).is_none()
+        {
+            return;
+        }
+        let checks = self.jobs.check(self.hub, lease, &bytes).filter(|checks| checks.bits == 0);
+        let Some((checks, blob_checks)) = checks.zip(self.jobs.blob_checks(self.hub, lease)) else { return };
+        self.push(async move {
+            if let Ok((result, checks)) = blob_checks.run(dispatcher.clone(), bytes, checks).await
+                && checks.bits == 0
+                && let Err(error) = dispatcher
+                    .hub
+                    .command(Command::Fact(AttemptSalvaged { job, agent, shard, attempt, result }.into()))
+                    .await
+            {
+                tracing::debug!(?error, %lease, "logs not recorded");
+            }
+            StreamResult::NothingToDo
+        });
     }
 
     /// Records the progress of the agent's work attempts. `shards` is sorted by lease.

@@ -16,8 +16,7 @@ pub use damage::Condition;
 pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
 
 use forge_event::{Abandonment, Digest, Head, JobId};
-use forge_projections::TaskBlob;
-use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskRow, World};
+use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow, World};
 use redb::backends::InMemoryBackend;
 use redb::{Database, DatabaseError, StorageError};
 use serde::{Deserialize, Serialize};
@@ -93,8 +92,12 @@ impl Queue {
 
 /// Returns the approximate memory use of the rows in a change.
 fn row_bytes(change: &RetiredChange) -> usize {
+    if let RetiredChange::AddAttempt(attempt) = change {
+        return size_of_val(&**attempt) + attempt.result.as_ref().map_or(0, |result| result.len());
+    }
     let RetiredChange::AddRows(rows) = change else { return 0 };
     let heap_bytes = |row: &TaskRow| match &row.outcome {
+        RowOutcome::Cancelled => 0,
         RowOutcome::Result(result) => result.len(),
         RowOutcome::Abandoned(Abandonment::Reported(reported)) => reported.code.len() + reported.text.len(),
         RowOutcome::Abandoned(_) => 0,
@@ -223,7 +226,7 @@ impl RetiredJobs {
         let concerns = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::RemoveJob(job) => *job == id,
-            RetiredChange::AddRows(_) | RetiredChange::AddBlob(_) | RetiredChange::ReuseRows { .. } => false,
+            _ => false,
         };
         // A change leaves the queue only after it is in the database, so this order misses none.
         let queued: Vec<_> =

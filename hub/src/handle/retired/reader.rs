@@ -2,16 +2,13 @@
 //! number of index entries, and the rows that a retry has replaced.
 
 use super::damage::Alarm;
-use super::tables::BLOBS;
 use super::tables::{
-    BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SWEEP, CLASSES, ClassKey, JOBS, Sums, corrupt, decode, failure,
+    ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SEQUENCE, BY_SWEEP, CLASSES, ClassKey, JOBS, ROWS,
+    SOURCES, Sums, corrupt, decode, failure, listed_row, sources_of,
 };
-use super::tables::{BY_SEQUENCE, ROWS, SOURCES, listed_row, sources_of};
-use forge_event::Digest;
-use forge_event::{Credits, JobId, ProjectId, ShardIndex, Timestamp};
-use forge_projections::TaskBlob;
+use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::JobState;
-use forge_projections::{RetiredJob, TaskRow, World};
+use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow, World};
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use std::collections::BTreeMap;
 use std::io;
@@ -86,11 +83,10 @@ impl Reader {
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         let mut sources = Vec::new();
         for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !tasks.is_empty()) {
-            let entries = table.range((source, tasks.start)..(source, tasks.end)).map_err(failure)?;
+            let entries = table.range(floor(&table, source, tasks.start)?..(source, tasks.end)).map_err(failure)?;
             let rows = entries.map(|entry| decode::<TaskRow>(entry.map_err(failure)?.1.value()));
             let rows = rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row));
-            let rows: Rows = if descending { Box::new(rows.rev()) } else { Box::new(rows) };
-            sources.push(rows.peekable());
+            sources.push(each_task(rows, tasks.clone(), |row| row.task.into(), descending).peekable());
         }
         let rank = move |row: &TaskRow| if descending { !row.task } else { row.task };
         Ok(Box::new(std::iter::from_fn(move || {
@@ -103,19 +99,40 @@ impl Reader {
     /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
     /// a higher number than all of these, so `last + 1..u64::MAX` resumes after the row `last`.
     pub fn rows_by_completion(&self, job: JobId, sequences: Range<u64>, descending: bool) -> io::Result<Rows> {
+        Ok(each_task(self.stored_rows(job, sequences.clone())?, sequences, |row| row.sequence, descending))
+    }
+
+    /// Like [`Reader::rows_by_completion`], with one row for all tasks that share it. The first may precede the range.
+    pub fn stored_rows(
+        &self,
+        job: JobId,
+        sequences: Range<u64>,
+    ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<TaskRow>> + use<>> {
         let index = self.transaction.open_table(BY_SEQUENCE).map_err(failure)?;
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         // A job has all its rows before another one can reuse it, so the sources do not interleave.
         let mut sources = Vec::new();
         for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !sequences.is_empty()) {
-            sources.push(index.range((source, sequences.start)..(source, sequences.end)).map_err(failure)?);
+            sources
+                .push(index.range(floor(&index, source, sequences.start)?..(source, sequences.end)).map_err(failure)?);
         }
         let rows = sources.into_iter().flatten().map(move |entry| {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
         });
-        let rows = rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row));
-        Ok(if descending { Box::new(rows.rev()) } else { Box::new(rows) })
+        Ok(rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row)))
+    }
+
+    /// Returns the attempts up to number `last` that did not finish a task, latest first.
+    pub fn attempts(
+        &self,
+        job: JobId,
+        task: ShardIndex,
+        last: AttemptNumber,
+    ) -> io::Result<impl Iterator<Item = io::Result<EndedAttempt>> + use<>> {
+        let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
+        let entries = table.range((job.0, task, 0)..=(job.0, task, last)).map_err(failure)?;
+        Ok(entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value())).inspect(self.alarm.watcher()))
     }
 
     /// Returns the classes that have jobs, of one project or of all.
@@ -223,6 +240,27 @@ impl Reader {
         let keys = entries.take(limit).map(|entry| entry.map(|(key, _)| key.value()).map_err(failure));
         keys.map(|key| key.map(|(_, ended_at, id)| (Timestamp(ended_at), JobId(id)))).collect()
     }
+}
+
+/// Returns a job's last key up to `number`, whose row may cover that number too.
+fn floor<V: redb::Value>(table: &ReadOnlyTable<(u64, u64), V>, job: u64, number: u64) -> io::Result<(u64, u64)> {
+    let last = table.range((job, 0)..=(job, number)).map_err(failure)?.next_back();
+    Ok(last.transpose().map_err(failure)?.map_or((job, number), |(key, _)| key.value()))
+}
+
+/// Turns stored rows into one for each task whose `key` is `wanted`.
+fn each_task(
+    stored: impl DoubleEndedIterator<Item = io::Result<TaskRow>> + 'static,
+    wanted: Range<u64>,
+    key: fn(&TaskRow) -> u64,
+    descending: bool,
+) -> Rows {
+    let rows = stored.flat_map(|row| {
+        let (row, error) = row.map_or_else(|error| (None, Some(Err(error))), |row| (Some(row), None));
+        row.into_iter().flat_map(TaskRow::each_task).map(Ok).chain(error)
+    });
+    let rows = rows.filter(move |row| !matches!(row, Ok(row) if !wanted.contains(&key(row))));
+    if descending { Box::new(rows.rev()) } else { Box::new(rows) }
 }
 
 /// Returns whether a row of one of a job's sources is part of its table, which it is unless the job runs that task again.

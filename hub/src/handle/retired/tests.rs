@@ -44,6 +44,7 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
     let rows = (event << 16..).zip(tasks).map(|(sequence, (task, has_succeeded))| TaskRow {
         job: JobId(job),
         task,
+        batch: forge_event::Run { first: task, last: task },
         sequence,
         recorded: EventIndex(event),
         at: Timestamp(event),

@@ -100,7 +100,13 @@ impl Attempts {
                         seconds: AttemptSeconds { queue: queued.map(|queued| seconds(queued, at)), run: None },
                         assigned_index: index.0,
                     };
-                    self.attempts.entry(shard).or_default().push((at, attempt));
+                    match self.attempt(shard, e.attempt) {
+                        // Its agent has returned and got it back.
+                        Some((_, known)) => {
+                            (known.finished, known.outcome, known.reason, known.seconds.run) = Default::default()
+                        }
+                        None => self.attempts.entry(shard).or_default().push((at, attempt)),
+                    }
                 }
             }
             Event::ResultAccepted(e) if e.job == self.job => {
@@ -135,11 +141,10 @@ impl Attempts {
                             attempt.outcome = Some(AttemptOutcome::Recalled);
                         }
                     }
-                    if let Some((_, attempt)) =
-                        self.attempt(shard, e.attempt).filter(|_| e.reason.follows_failed_task())
-                    {
-                        (attempt.outcome, attempt.reason) =
-                            (Some(AttemptOutcome::Failed), Some(e.reason.name().into()));
+                    if let Some((_, attempt)) = self.attempt(shard, e.attempt).filter(|_| e.reason.follows_result()) {
+                        let outcome =
+                            if e.reason.is_planned_stop() { AttemptOutcome::Revoked } else { AttemptOutcome::Failed };
+                        (attempt.outcome, attempt.reason) = (Some(outcome), Some(e.reason.name().into()));
                     }
                     let outcome = self.attempt(shard, e.attempt).and_then(|(_, attempt)| attempt.outcome.as_mut());
                     if let (RequeueReason::Voided, Some(outcome)) = (e.reason, outcome) {

@@ -7,8 +7,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
 use crate::ingress::view::retired_problem;
-use crate::storage::blobs::Owner;
-use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, StoreError};
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, StoreError};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
@@ -81,7 +80,12 @@ impl BlobRequest {
 
     /// Returns whether the request is from an agent that has lost access. Transfers check this for every chunk.
     pub fn lease_has_ended(&self) -> bool {
-        self.lease().is_some_and(|(agent, lease)| !self.hub.read(|w| w.has_blob_access(agent, lease)))
+        self.lease().is_some_and(|(agent, lease)| {
+            self.hub.read(|w| match self.method {
+                Method::PUT => w.upload_grant(agent, lease).is_none(),
+                _ => !w.has_blob_access(agent, lease),
+            })
+        })
     }
 
     /// Returns whether the caller's lease has ended or its API key has been revoked, which ends a download.

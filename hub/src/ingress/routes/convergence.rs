@@ -52,7 +52,9 @@ struct Folded {
 
 async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) -> Result<Vec<Estimate>, ApiError> {
     let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
-    let (Some(adapter), [stage]) = (adapter, &known.stages[..]) else { return Ok(Vec::new()) };
+    let (Some(adapter), [stage]) = (adapter.and_then(|adapter| adapter.reducer()), &known.stages[..]) else {
+        return Ok(Vec::new());
+    };
     if job.0 <= rest.hub.log().pruned().0 {
         return Ok(Vec::new());
     }

@@ -1,6 +1,7 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
 use super::stream::{self, EventFilter};
+use super::tasks::table::TaskTable;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
@@ -8,6 +9,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::event::EventData;
 use forge_api::explain::{Explanation, LastFailure, Reason};
+use forge_api::task::TaskState;
 use forge_api::{Problem, remedy};
 use forge_event::*;
 use forge_projections::World;
@@ -15,6 +17,8 @@ use forge_projections::explain::Explainer;
 
 /// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
+/// Number of a task's earlier attempts that are listed.
+const ATTEMPTS_MAX: usize = 10;
 
 /// Explains a job's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", operation_id = "explainJob", tag = "explain", params(("id" = String, Path)),
@@ -60,7 +64,22 @@ async fn explained(
         }
         Ok((EventIndex(world.head.events), failed, explanation))
     })?;
-    if failed {
+    if let Some(task) = shard
+        && let Ok(table) = TaskTable::of(request, &view, &job.to_string())
+    {
+        let task = table.query(request, move |rows| rows.task(&rows.entry(task)?, 0, ATTEMPTS_MAX)).await?;
+        // The state does not remember how a task has ended.
+        if task.finished_at.is_some() {
+            explanation.state = task.state.to_string();
+            explanation.headline = match (task.detail, task.state) {
+                (Some(detail), _) => format!("The task failed: {detail}"),
+                (None, TaskState::Cancelled) => "The task was cancelled".into(),
+                (None, _) => "The task succeeded".into(),
+            };
+            explanation.suggestions = task.suggestions;
+        }
+        explanation.earlier_attempts = task.earlier_attempts;
+    } else if failed {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;
     }
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &explanation), index)))

@@ -62,6 +62,11 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::ProviderSuspended(_)
         | Event::AgentLost(_)
         | Event::LeasesRenewed(_)
+        | Event::TasksAdded(_)
+        | Event::TasksCancelRequested(_)
+        | Event::TasksCancelled(_)
+        | Event::AttemptsObserved(_)
+        | Event::AttemptSalvaged(_)
         | Event::AgentsObserved(_)
         | Event::JobSubmitted(_)
         | Event::JobCancelRequested(_)
@@ -111,5 +116,5 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentRemoved(_)
         | Event::TrustLevelRequested(_) => return false,
     };
-    world.jobs.get(job).is_some_and(|job| job.ended.is_none() && job.tasks.is_none())
+    world.jobs.get(job).is_some_and(|job| job.ended.is_none() && job.is_verifiable)
 }

@@ -1,4 +1,4 @@
-//! Operations on a submitted job: update, pause, resume, cancel and retry.
+//! Operations on a submitted job: update, pause, resume, close, cancel and retry.
 
 use super::job_reuse;
 use super::jobs::{explained, submit_fact};
@@ -48,6 +48,17 @@ pub async fn pause(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     set_paused(&request, &id, body, false).await
+}
+
+/// Closes an open job, which then ends with its last task.
+#[utoipa::path(post, path = "/v1/jobs/{id}/close", operation_id = "closeJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    apply(&request, &id, &body, requests::reason(&body)?, |job| {
+        Ok(Vec::from_iter(job.accepts_tasks.then_some(JobChange::Closed)))
+    })
+    .await
 }
 
 async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) -> ApiResult {
@@ -109,6 +120,11 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
+            return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
+        }
+        if known.stages.iter().any(|stage| stage.added_spec.is_some()) {
+            let reason =
+                format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let Retry { request: again, is_failed_only } =

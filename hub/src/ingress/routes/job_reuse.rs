@@ -2,33 +2,26 @@
 
 use crate::budget::Meter;
 use crate::handle::retired::Rows;
-use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use forge_api::Problem;
 use forge_event::*;
-use forge_projections::{Rejection, World};
+use forge_projections::Rejection;
 use std::io;
 
-/// How long to wait for agents to sign the last results of a job that has only just ended.
-const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
 /// Maximum number of jobs whose rows one job reuses. Reading its table takes a lookup in each of them.
 const SOURCES_MAX: usize = 256;
 
 /// Returns what `retry` reuses of the finished job `id`, or `None` if none of its tasks succeeded.
 ///
 /// # Errors
-/// 409 if the job may still get rows, has no tasks to run again, or has too many scattered ones.
+/// 409 if the job has no tasks to run again, or has too many scattered ones.
 pub async fn of(request: &ApiRequest, id: JobId, retry: &JobSubmitted) -> Result<Option<Reuse>, ApiError> {
     let reject = |reason: String| -> ApiError {
         Rejection::InvalidTransition { asked: "retry the failed tasks".into(), reason }.into()
     };
-    let is_settled = |world: &World| world.jobs.get(id).is_none() || world.jobs.is_settled(id);
-    if !(LongPoll { timeout: SETTLE_TIMEOUT, since: None }).until(request, is_settled).await {
-        return Err(reject(format!("{id} may still get results; try again in a minute")));
-    }
     let read = || -> Result<_, Problem> {
         let name = id.to_string();
         let view = View::present(request.hub()).with_job(&name)?;
@@ -102,6 +95,7 @@ mod tests {
             Ok(TaskRow {
                 job: JobId(1),
                 task,
+                batch: forge_event::Run { first: task, last: task },
                 sequence: 1,
                 recorded: EventIndex(2),
                 at: Timestamp(0),

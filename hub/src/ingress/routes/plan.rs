@@ -16,15 +16,15 @@ use forge_api::remedy::Suggestion;
 use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
-use forge_projections::FieldFault;
-use forge_projections::World;
-use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
+use forge_projections::adapter::{
+    Adapter, Blobs, ExecutionPolicy, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault,
+};
 use forge_projections::demand::Demand;
-use forge_projections::ledger::Account;
-use forge_projections::ledger::Price;
+use forge_projections::ledger::{Account, Price};
 use forge_projections::rules::{self, Obstacle};
 use forge_projections::scheduler::Refusal;
 use forge_projections::verification::ordered_checks_percent;
+use forge_projections::{FieldFault, World};
 
 /// Maximum number of rejected agents listed in a plan.
 const REJECTED_MAX: usize = 100;
@@ -52,7 +52,7 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
     let slots = request.hub().read(|w| w.slots_for(&Demand::of_job(&submission.fact)));
-    with_adapter(request, submission, move |adapter, fact, blobs| {
+    with_adapter(request, submission, None, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
         adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|Fault { code, detail, .. }| {
             let fix = Some(adapter.advice(code).into());
@@ -76,13 +76,15 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         // The parameters of tasks are checked here even if they are all in the spec, because that can take a while.
         return Ok(());
     }
-    with_adapter(request, submission, |adapter, fact, blobs| adapter.check_inputs(&fact.spec, blobs)).await
+    with_adapter(request, submission, None, |adapter, fact, blobs| adapter.check_inputs(&fact.spec, blobs)).await
 }
 
-/// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs.
-async fn with_adapter<T: Send + 'static>(
+/// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs. Those that it writes are
+/// kept only if there is a `holder`.
+pub(super) async fn with_adapter<T: Send + 'static>(
     request: &ApiRequest,
     submission: &Submission,
+    holder: Option<forge_event::JobId>,
     call: impl Fn(&dyn Adapter, &JobSubmitted, &dyn Blobs) -> Result<T, Vec<SpecFault>> + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
     let (store, fact) = (request.rest.blobs.clone(), submission.fact.clone());
@@ -90,9 +92,10 @@ async fn with_adapter<T: Send + 'static>(
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
-        let view = View::new(&store, runtime.clone(), meter.stop(), fact.project, None);
-        let blobs = DryRun::new(&view);
-        call(adapter, &fact, &meter.watch(&blobs))
+        let view = View::new(&store, runtime.clone(), meter.stop(), fact.project, holder);
+        let dry_run = DryRun::new(&view);
+        let blobs: &dyn Blobs = if holder.is_some() { &view } else { &dry_run };
+        call(adapter, &fact, &meter.watch(blobs))
     };
     let outcome = work::run(request, Some(submission.fact.project), work).await?;
     Ok(outcome.map_err(|faults| {
@@ -110,37 +113,38 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let tasks = adapter.policy(&fact.spec).tasks;
-    let demand = world.demand_of(fact, tasks).for_stage(adapter.shard_resources(&fact.spec, plan), units);
+    let ExecutionPolicy { consent, metering, .. } = adapter.policy(&fact.spec);
+    let demand = world.demand_of(fact, consent).for_stage(adapter.shard_resources(&fact.spec, plan), units);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let slots = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
     let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
-    let (shard_ns, est_basis) = match (tasks, measured) {
-        (Some(tasks), _) => (tasks.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
+    let (shard_ns, est_basis) = match (metering, measured) {
+        (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
         (None, Some(ns)) => (ns, EstimateBasis::Measured),
         (None, None) => (units, EstimateBasis::Model),
     };
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
     let of_task = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cores, time));
-    let metered = tasks.map(|tasks| MeteredPrice {
+    let metered = metering.map(|metering| MeteredPrice {
         per_second: of_task(DurationMs(1000)).to_string(),
-        per_attempt_max: of_task(tasks.time_limit).to_string(),
+        per_attempt_max: of_task(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
     });
-    let fixed_price = price.filter(|_| tasks.is_none());
+    let fixed_price = price.filter(|_| metering.is_none());
     let results = fixed_price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
     // What the job has to reserve before it can start.
-    let cost = match tasks {
-        Some(tasks) => of_task(tasks.time_limit).0,
+    let cost = match metering {
+        Some(metering) => of_task(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
         None => results + results * u128::from(ordered_checks_percent(fact.verify)) / 100,
     };
     let available = world.ledger.balance(Account::ProjectAvailable(fact.project));
-    let checks_percent = u128::from(if tasks.is_some() { 0 } else { world.verification.checks_percent(fact.verify) });
+    let checks_percent =
+        u128::from(if metering.is_some() { 0 } else { world.verification.checks_percent(fact.verify) });
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
     if matching.is_empty() {
         warnings.push("no connected agent matches the requirements".to_string());
-        let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| tasks.is_some());
+        let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| metering.is_some());
         if let Some(Obstacle { detail, remedies, .. }) = obstacle {
             warnings.push(remedies.into_iter().fold(detail, |text, step| text + "; " + &Suggestion::from(step).change));
         }
@@ -156,14 +160,9 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if let Some(limit) = limit.filter(|limit| limit.0 < cost) {
         warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
     }
-    let high = if plan.last && tasks.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
-    let funds = limit.map_or(u128::MAX, |limit| limit.0).min(available.unsigned_abs());
-    let is_too_few =
-        |count: &u128| tasks.is_some() && (1..u128::from(plan.shard_count.min(slots.into()))).contains(count);
-    if let Some(count) = funds.checked_div(cost).filter(is_too_few) {
-        warnings
-            .push(format!("the credits let only {count} of the tasks run at once; a shorter time limit reserves less"));
-    }
+    let high =
+        if plan.last && metering.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
+
     if available < cost as i128 {
         let available = text::signed_credits(available);
         warnings.push(format!(
@@ -176,7 +175,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         kind: fact.kind.clone(),
         shards: PlannedShards {
             count: plan.shard_count,
-            est_seconds: seconds(shard_ns, if tasks.is_some() { 1 } else { P95_FACTOR }),
+            est_seconds: seconds(shard_ns, if metering.is_some() { 1 } else { P95_FACTOR }),
             est_basis,
         },
         replication: Replication {
@@ -184,7 +183,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             expected_overhead: checks_percent as f64 / 100.0,
         },
         credits: PlannedCredits { low: Credits(results).to_string(), high: high.map(|high| high.to_string()), metered },
-        eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| tasks.is_none()),
+        eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| metering.is_none()),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,

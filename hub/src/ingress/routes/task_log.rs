@@ -1,8 +1,9 @@
 //! What a task has printed: from its agent while it runs, and from its result afterwards.
 
-use super::blob_request::blob_error;
-use super::blob_request::read_slice;
+use super::blob_request::{blob_error, read_slice};
+use super::tasks::table::running_task;
 use crate::blocking::spawn_blocking;
+use crate::handle::retired::Reader;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::retired_problem;
@@ -16,6 +17,7 @@ use forge_projections::{RowOutcome, TaskRow, World};
 use forge_protocol::log::{LogPart, LogRequest, Stream, part_at};
 use futures::TryStreamExt;
 use std::io;
+use std::sync::Arc;
 
 /// Where a client is in a log.
 #[derive(Clone, Copy)]
@@ -32,7 +34,7 @@ struct Found {
     job: JobId,
     task: ShardIndex,
     /// The running attempt, its agent, and the node that this is connected to.
-    running: Option<(AttemptNumber, AgentId, Option<NodeId>)>,
+    running: Option<(LeaseId, AgentId, Option<NodeId>)>,
     /// Whether the task will never get a row unless it has one already.
     is_closed: bool,
 }
@@ -40,13 +42,14 @@ struct Found {
 /// Returns part of what a task has printed, whether it is still running or has ended.
 ///
 /// To follow the output, repeat the request with the response's `attempt` and with `next_offset` as the `offset`, until
-/// it is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. Only the log of a task's last attempt
-/// is kept.
+/// it is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. By default, this is the log of the
+/// task's current or last attempt.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/log", operation_id = "getTaskLog", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("stream" = Option<String>, Query, description = "`stdout` (the default) or `stderr`"),
         ("offset" = Option<u64>, Query, description = "How many of the bytes that the program wrote to skip. Default: 0"),
-        ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If another one has taken its place, the log restarts from 0")),
+        ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If another one has taken its place, the log restarts from 0"),
+        ("of_attempt" = Option<u16>, Query, description = "Read the log of this attempt only")),
     responses((status = 200, body = LogChunk)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let named = |name: &str| LogStream::ALL.into_iter().find(|stream| stream.name() == name);
@@ -58,21 +61,26 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
         restarted: false,
     };
     let view = request.view().await?.with_job(&id)?;
-    let found = view.find(|world| find(&request, world, (&id, &n), cursor.attempt))?;
-    let chunk = match found.running {
-        Some((attempt, agent, node)) => {
-            let (cursor, lease) = (cursor.of_attempt(attempt), LeaseId { job: found.job, shard: found.task, attempt });
+    let only = request.parse_parameter("of_attempt", str::parse)?;
+    let found = view.find(|world| find(&request, world, (&id, &n), only.or(cursor.attempt)))?;
+    let chunk = match found.running.filter(|(lease, ..)| only.is_none_or(|only| only == lease.attempt)) {
+        Some((lease, agent, node)) => {
+            let cursor = cursor.of_attempt(lease.attempt);
             let stream = if cursor.stream == LogStream::Stdout { Stream::Stdout } else { Stream::Stderr };
             let wanted = LogRequest { lease, stream, offset: cursor.offset };
             let part = async { request.rest.peers.read_log(node?, agent, wanted).await }.await;
             part.map_or_else(|| cursor.nothing(LogSource::Unreachable), |part| cursor.chunk(LogSource::Live, part))
         }
-        None => match row(&request, &found).await? {
-            Some(TaskRow { attempt, outcome: RowOutcome::Result(result), .. }) => {
-                stored(&request, found.project, &result, cursor.of_attempt(attempt)).await?
+        None => {
+            let (hub, project) = (request.hub().clone(), found.project);
+            let read = spawn_blocking(move || hub.retired().scan(|reader| recorded(reader, &found, only))).await;
+            match read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)? {
+                Recorded::Result(attempt, result) => {
+                    stored(&request, project, &result, cursor.of_attempt(attempt)).await?
+                }
+                Recorded::Nothing { is_final } => LogChunk { complete: is_final, ..cursor.nothing(LogSource::None) },
             }
-            row => LogChunk { complete: row.is_some() || found.is_closed, ..cursor.nothing(LogSource::None) },
-        },
+        }
     };
     Ok(view.mark(response::json(StatusCode::OK, &chunk)))
 }
@@ -89,18 +97,49 @@ fn find(
     let exists =
         |task: &u32| known.tasks.is_some() && (known.stages.is_empty() || u64::from(*task) < known.shard_count);
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
-    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(task));
+    let first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
+    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(first));
     let running = grants.min_by_key(|(_, grant)| Some(grant.attempt) != following).map(|(agent, grant)| {
-        (grant.attempt, agent, world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node))
+        (
+            LeaseId { job, shard: first, attempt: grant.attempt },
+            agent,
+            world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
+        )
     });
-    let is_unsigned = || world.aggregation.chains().awaiting_signature(job).any(|result| result.lease.shard == task);
-    Ok(Found { project: known.project(), job, task, running, is_closed: known.ended.is_some() && !is_unsigned() })
+    // A batch may end before its last task, until its agent has said where.
+    let has_logs = |lease| {
+        running_task(world, lease) == task
+            && (first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
+    };
+    Ok(Found {
+        project: known.project(),
+        job,
+        task,
+        running: running.filter(|(lease, ..)| has_logs(*lease)),
+        is_closed: known.ended.is_some(),
+    })
 }
 
-async fn row(request: &ApiRequest, &Found { job, task, .. }: &Found) -> Result<Option<TaskRow>, Problem> {
-    let hub = request.hub().clone();
-    let read = spawn_blocking(move || hub.retired().scan(|reader| reader.row(job, task))).await;
-    read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)
+enum Recorded {
+    Result(AttemptNumber, Arc<[u8]>),
+    Nothing { is_final: bool },
+}
+
+/// Returns the result of the `only` attempt that is wanted, or else of the last one once the task has ended.
+fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
+    let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
+    let job = match reader.row(found.job, found.task)? {
+        Some(TaskRow { attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
+            return Ok(Recorded::Result(attempt, result));
+        }
+        None if !found.is_closed && only.is_none() => return Ok(Recorded::Nothing { is_final: false }),
+        row => row.map_or(found.job, |row| row.job),
+    };
+    let last = reader.attempts(job, found.task, only.unwrap_or(AttemptNumber::MAX))?.next().transpose()?;
+    let result = last
+        .filter(|last| is_wanted(last.lease.attempt))
+        .and_then(|last| Some(Recorded::Result(last.lease.attempt, last.result?)));
+    Ok(result.unwrap_or(Recorded::Nothing { is_final: true }))
 }
 
 async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor: Cursor) -> Result<LogChunk, ApiError> {

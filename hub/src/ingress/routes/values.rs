@@ -114,7 +114,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("type", _) => list_of(Event::TYPES.iter().map(|(name, _)| *name).chain(["job.*", "shard.*", "agent.*", "*"])),
         ("format", "ledger") => json!({"enum": ["json", "csv"]}),
         ("format", _) => json!({"enum": ["forge", "ndjson"]}),
-        ("attempt", _) => numbers(0, u16::MAX.into()),
+        ("attempt" | "of_attempt", _) => numbers(0, u16::MAX.into()),
         ("stream", _) => json!({"enum": ["stdout", "stderr"]}),
         ("from" | "to", "ledger") | ("before", "log") => {
             json!({"anyOf": [{"format": "date"}, {"format": "date-time"}]})

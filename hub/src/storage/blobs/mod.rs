@@ -35,10 +35,8 @@ pub use transfer::{receive, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
 pub use view::{UNREADABLE, View};
 
-use crate::handle::Hub;
-use crate::handle::settled_voters;
-use forge_event::*;
-use forge_event::{AgentId, ProjectId};
+use crate::handle::{Hub, settled_voters};
+use forge_event::{AgentId, ProjectId, *};
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;
@@ -244,7 +242,8 @@ impl BlobStore {
                 (!is_live).then_some("the URL's API key is no longer valid")
             }
             Holder::Agent { agent, lease } => {
-                (w.jobs.has_ended(lease.job) || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
+                let is_over = w.jobs.has_ended(lease.job) && w.upload_grant(agent, lease).is_none();
+                (is_over || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
             }
         });
         denial.map_or(Ok(grant), Err)

@@ -47,6 +47,7 @@ fn submitted() -> JobSubmitted {
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
         reuses: Some(Reuse { job: JobId(1700), pending: runs(), as_of: EventIndex(1841) }),
+        is_open: false,
     }
 }
 
@@ -132,7 +133,9 @@ pub fn events() -> Vec<Event> {
                 region: "eu".into(),
                 software: vec!["ffmpeg-5.1".into()],
                 commands: CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
+                time_left: None,
             },
+            held: Vec::new(),
         }
         .into(),
         AgentDraining { agent, epoch: 4 }.into(),
@@ -191,6 +194,7 @@ pub fn events() -> Vec<Event> {
             attempt: 1,
             role: Role::Work,
             deadline: Timestamp(1_795_428_963_221),
+            batch_size: 1,
         }
         .into(),
         ShardRequeued { job, shards: runs(), reason: RequeueReason::Voided, attempt: 2 }.into(),
@@ -204,6 +208,21 @@ pub fn events() -> Vec<Event> {
         AgentExcluded { job, agent, until: Timestamp(1_795_428_963_221) }.into(),
         AgentReadmitted { job, agent }.into(),
         LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),
+        TasksAdded { job, spec: b"{}".into(), inputs: vec![Digest::of(b"table")], count: 3, plan_body: vec![7] }.into(),
+        TasksCancelRequested { job, tasks: Runs::span(2, 4) }.into(),
+        TasksCancelled { job, tasks: Runs::one(3) }.into(),
+        AttemptsObserved {
+            agent,
+            epoch: 1,
+            attempts: vec![AttemptStatus {
+                lease: LeaseId { job, shard: 17, attempt: 1 },
+                phase: Phase::Running,
+                ran: DurationMs(1500),
+                batch_size: Some(2),
+            }],
+        }
+        .into(),
+        AttemptSalvaged { job, agent, shard: 17, attempt: 1, result: vec![1, 2] }.into(),
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),

@@ -38,7 +38,7 @@ use factor::Conditioning;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
-    ShardCosts, SpecFault, UploadLimit,
+    Reducer, ShardCosts, SpecFault, UploadLimit,
 };
 use grid::Grid;
 use payload::{Payload, TileResult};
@@ -136,6 +136,10 @@ impl Adapter for Blas {
 
     fn version(&self) -> u16 {
         3
+    }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -243,14 +247,6 @@ impl Adapter for Blas {
         }
     }
 
-    fn stage_count(&self, _spec: &[u8], first: &[u8]) -> u32 {
-        match Stage::decode(first) {
-            Stage::Product(grid) if grid.is_small() => 1,
-            Stage::Product(_) | Stage::Repair(_) => 2,
-            Stage::Factor(level) => level.stage_count(),
-        }
-    }
-
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         encode(&Stage::decode(plan).work(shard))
     }
@@ -291,6 +287,16 @@ impl Adapter for Blas {
             Payload::Product(work) if is_deferred => verify::sample(&work, result.blob, stage.tile_count(), blobs),
             Payload::Product(work) => verify::product(&work, result.blob, stage.tile_count(), blobs),
             Payload::Factor(work) => verify::factor(&work, result.blob, blobs),
+        }
+    }
+}
+
+impl Reducer for Blas {
+    fn stage_count(&self, _spec: &[u8], first: &[u8]) -> u32 {
+        match Stage::decode(first) {
+            Stage::Product(grid) if grid.is_small() => 1,
+            Stage::Product(_) | Stage::Repair(_) => 2,
+            Stage::Factor(level) => level.stage_count(),
         }
     }
 

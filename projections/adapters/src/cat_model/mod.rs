@@ -45,8 +45,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
-    UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
+    SpecFault, UploadLimit,
 };
 use formats::{Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
@@ -69,6 +69,10 @@ impl Adapter for CatModel {
 
     fn version(&self) -> u16 {
         3
+    }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -145,11 +149,6 @@ impl Adapter for CatModel {
         known
     }
 
-    fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
-        let parses = matches!(plan::stage(first), Stage::Parse { .. });
-        u32::from(parses) + 1 + u32::from(parse_checked::<Spec>(spec).years_simulated.is_some())
-    }
-
     fn is_permanent(&self, code: &str) -> bool {
         code == inputs::INVALID_INPUT
     }
@@ -160,15 +159,6 @@ impl Adapter for CatModel {
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         formats::encode(&plan::stage(plan).payload(&parse_checked(spec), shard))
-    }
-
-    fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
-        let stage = plan::stage(plan);
-        stage.range(shard).filter(|_| !matches!(stage, Stage::Parse { .. })).map(|(_, count)| count)
-    }
-
-    fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {
-        formats::encode(&plan::stage(plan).part(shard, cells))
     }
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
@@ -209,6 +199,22 @@ impl Adapter for CatModel {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         verify::check_blob(&parse_checked(spec), plan, shard, result, blobs)
+    }
+}
+
+impl Reducer for CatModel {
+    fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
+        let stage = plan::stage(plan);
+        stage.range(shard).filter(|_| !matches!(stage, Stage::Parse { .. })).map(|(_, count)| count)
+    }
+
+    fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {
+        formats::encode(&plan::stage(plan).part(shard, cells))
+    }
+
+    fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
+        let parses = matches!(plan::stage(first), Stage::Parse { .. });
+        u32::from(parses) + 1 + u32::from(parse_checked::<Spec>(spec).years_simulated.is_some())
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

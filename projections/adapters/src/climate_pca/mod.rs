@@ -46,7 +46,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
     SpecFault, UploadLimit,
 };
 use serde_json::Value;
@@ -110,6 +110,10 @@ impl Adapter for ClimatePca {
 
     fn version(&self) -> u16 {
         3
+    }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -183,11 +187,6 @@ impl Adapter for ClimatePca {
         all.find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 
-    fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
-        let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
-        conversions + 3 + u32::from(parse_checked::<Spec>(spec).wants(Output::Reconstruction))
-    }
-
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         encode(&Payload { stage: Stage::decode(plan), shard })
     }
@@ -220,6 +219,13 @@ impl Adapter for ClimatePca {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         verify::check_blobs(&Stage::decode(plan), shard, result, blobs)
+    }
+}
+
+impl Reducer for ClimatePca {
+    fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
+        let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
+        conversions + 3 + u32::from(parse_checked::<Spec>(spec).wants(Output::Reconstruction))
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

@@ -116,6 +116,19 @@ pub fn describe() -> Kind {
             pattern(),
             "An output file that receives all of stdout, in place of the log. It may contain placeholders.",
         ),
+        with_default(
+            "checkpoint",
+            list(pattern(), 0..=PATTERNS_MAX),
+            json!([]),
+            "The files, folders or globs in which the program saves its state. If it exits with code 85, it is started again, on any agent, with these and with its outputs so far.",
+        ),
+        optional("cpus_from", name(), "A parameter with each task's number of cores, in place of the job's."),
+        optional("memory_from", name(), "A parameter with each task's memory, such as `4GiB`, in place of the job's."),
+        optional(
+            "time_limit_from",
+            name(),
+            "A parameter with each task's time limit, such as `90m`, in place of `time_limit`.",
+        ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
         with_default(
             "deterministic",

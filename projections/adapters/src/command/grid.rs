@@ -4,6 +4,7 @@
 
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
 use super::manifest::{self, InputFile};
+use super::needs::{self, NEEDS_BYTES_MAX, Need};
 use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
@@ -16,7 +17,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, SpecFault};
+use forge_projections::adapter::{Blobs, Column, SpecFault, TaskNeeds};
 
 /// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
 const ROWS_PER_POLL: u64 = 4096;
@@ -147,8 +148,9 @@ pub(super) fn check(
         faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
     }
     (0..spec.file_parameters.len()).for_each(|at| checker.check_file_parameter(at, files, &mut faults));
-    let is_distinct =
-        (0..spec.all_outputs().count()).map(|at| checker.check_output(at, &mut faults) == Some(true)).collect();
+    let is_distinct = (0..spec.all_outputs().count() + spec.checkpoint.len())
+        .map(|at| checker.check_output(at, &mut faults) == Some(true))
+        .collect();
     let first = checker.first_task();
     let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
     if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
@@ -160,7 +162,8 @@ pub(super) fn check(
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
     let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
-    faults.finish(Some(Layout { parameters: parameters.collect(), extents: extents.collect(), is_distinct }))
+    let needs = checker.needs(&mut faults);
+    faults.finish(Some(Layout { needs, parameters: parameters.collect(), extents: extents.collect(), is_distinct }))
 }
 
 fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
@@ -191,14 +194,59 @@ impl Checker<'_> {
         wanted.map_err(|fault| faults.add_file("/spec", fault.into())).ok()
     }
 
+    /// Returns the position of a parameter that the spec refers to.
+    fn parameter(&self, name: &str, pointer: &str, faults: &mut Faults) -> Option<usize> {
+        let names: Vec<&str> = self.grid.names.iter().map(String::as_str).collect();
+        names.iter().position(|known| *known == name).or_else(|| {
+            let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
+            faults.add(pointer, "unknown-parameter", format!("there is no parameter named `{name}`"), &fix);
+            None
+        })
+    }
+
+    fn needs(&self, faults: &mut Faults) -> TaskNeeds {
+        let mut column = |name: &Option<String>, need| self.column(name.as_ref()?, need, faults);
+        let needs = TaskNeeds {
+            cores: column(&self.spec.cpus_from, &needs::CORES),
+            memory_mib: column(&self.spec.memory_from, &needs::MEMORY),
+            time_limit_s: column(&self.spec.time_limit_from, &needs::TIME_LIMIT),
+        };
+        if crate::encoding::encode(&needs).len() > NEEDS_BYTES_MAX {
+            faults.add(
+                "/spec/each",
+                "out-of-range",
+                "the tasks' resources change too often from one row to the next",
+                "round them to a few sizes and sort the table by those, or split the job",
+            );
+        }
+        needs
+    }
+
+    fn column(&self, name: &str, need: &Need, faults: &mut Faults) -> Option<Column> {
+        let parameter = self.parameter(name, need.pointer, faults)?;
+        let mut dimensions = self.grid.dimensions.iter();
+        let dimension = dimensions.find(|dimension| dimension.parameters.contains(&parameter))?;
+        let read = |row| {
+            self.poll(row, faults)?;
+            let text = &dimension.row(row)[parameter - dimension.parameters.start];
+            (need.parse)(text.trim()).or_else(|| {
+                faults.add(
+                    need.pointer,
+                    "out-of-range",
+                    format!("{}: `{name}` is {:?}", dimension.place(row), excerpt(text)),
+                    need.fix,
+                );
+                None
+            })
+        };
+        let rows: Vec<u32> = (0..dimension.rows).map(read).collect::<Option<_>>()?;
+        Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
+    }
+
     /// Checks that every value of a file parameter is an input.
     fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) {
         let (name, pointer) = (&self.spec.file_parameters[at], format!("/spec/file_parameters/{at}"));
-        let Some(parameter) = self.grid.names.iter().position(|known| known == name) else {
-            let names: Vec<&str> = self.grid.names.iter().map(String::as_str).collect();
-            let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
-            return faults.add(pointer, "unknown-parameter", format!("there is no parameter named `{name}`"), &fix);
-        };
+        let Some(parameter) = self.parameter(name, &pointer, faults) else { return };
         for dimension in self.grid.dimensions.iter().filter(|dimension| dimension.parameters.contains(&parameter)) {
             for row in 0..dimension.rows {
                 if self.poll(row, faults).is_none() {
@@ -231,8 +279,11 @@ impl Checker<'_> {
     /// differs between all rows of every axis.
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
         let pointer = self.spec.output_pointer(at);
-        let output =
-            known(OutputTemplate::parse(self.spec.all_outputs().nth(at)?, &self.grid.names), &pointer, faults)?;
+        let output = known(
+            OutputTemplate::parse(self.spec.all_outputs().chain(&self.spec.checkpoint).nth(at)?, &self.grid.names),
+            &pointer,
+            faults,
+        )?;
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
             Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),
             Err((text, why)) => {

@@ -4,9 +4,11 @@
 //! agent gets a [`Payload`], loads the job's [`Program`] once, runs the task's [`Invocation`] and returns a
 //! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
 
+pub mod checkpoint;
 pub(crate) mod fields;
 mod grid;
 pub mod manifest;
+mod needs;
 mod options;
 mod outputs;
 mod path;
@@ -16,6 +18,7 @@ mod program;
 pub mod result;
 mod spec;
 mod table;
+mod task_list;
 mod task_result;
 mod tasks;
 mod template;
@@ -34,7 +37,10 @@ pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
-pub use task_result::{FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of};
+pub use task_list::TaskList;
+pub use task_result::{
+    EarlierCalls, FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of,
+};
 pub(crate) use tasks::task_seed;
 pub use tasks::{Parameter, Tasks, number};
 pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
@@ -42,16 +48,17 @@ pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
 use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
 use crate::json;
-use alloc::boxed::Box;
+use crate::results::Document;
 use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs, ShardIndex};
+use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskOutcome, TaskVerdict, UploadLimit,
+    Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
 };
-use result::{CommandResult, Counter};
+use result::CommandResult;
 use serde_json::Value;
 use tasks::PlanHead;
 
@@ -73,7 +80,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -103,23 +110,12 @@ impl Adapter for Command {
         plan::plan(past.spec, Vec::new(), blobs)
     }
 
-    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).options.default_memory_bytes()
-    }
-
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
-        ExecutionPolicy::of_tasks(spec.options.policy(), spec.deterministic)
-    }
-
-    fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
-        let result = TaskResult::decode(result);
-        let verdict = match result.as_ref().map(|result| &result.outcome) {
-            Some(Outcome::Exited(0)) => TaskVerdict::Succeeded,
-            Some(Outcome::OutOfMemory) => TaskVerdict::OutOfMemory,
-            _ => TaskVerdict::Failed,
-        };
-        TaskOutcome { verdict, duration: DurationMs(result.map_or(0, |result| result.duration_ms)) }
+        ExecutionPolicy {
+            allows_speculation: spec.deterministic && spec.checkpoint.is_empty(),
+            ..spec.options.policy(1)
+        }
     }
 
     fn is_permanent(&self, code: &str) -> bool {
@@ -134,22 +130,9 @@ impl Adapter for Command {
         )
     }
 
-    fn accepts_files(&self) -> bool {
-        true
-    }
-
-    fn plan_with_files(
-        &self,
-        spec: &[u8],
-        _hints: PlanHints,
-        files: &[TreeEntry],
-        blobs: &dyn Blobs,
-    ) -> Result<Plan, Fault> {
-        plan::plan(spec, files.iter().cloned().map(InputFile::from).collect(), blobs)
-    }
-
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
-        plans.first().map_or_else(Metadata::new, |plan| json::object([("tasks", PlanHead::of(plan).tasks.into())]))
+        let count = plans.iter().map(|plan| PlanHead::of(plan).tasks).reduce(u64::saturating_add);
+        count.map_or_else(Metadata::new, |count| json::object([("tasks", count.into())]))
     }
 
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
@@ -173,7 +156,8 @@ impl Adapter for Command {
 
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
         let result = TaskResult::decode(result).unwrap_or_default();
-        let digests: BTreeSet<Digest> = result.slices().map(|slice| slice.digest).collect();
+        let digests: BTreeSet<Digest> =
+            result.slices().map(|slice| slice.digest).chain(result.outcome.checkpoint()).collect();
         digests.into_iter().collect()
     }
 
@@ -188,15 +172,37 @@ impl Adapter for Command {
         verify::check_blobs(spec, plan, shard, result, blobs)
     }
 
-    fn accumulators_are_small(&self) -> bool {
+    fn tasks(&self) -> Option<&dyn TaskAdapter> {
+        Some(self)
+    }
+}
+
+impl TaskAdapter for Command {
+    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
+        parse_checked::<Spec>(spec).options.default_memory_bytes()
+    }
+
+    fn accepts_files(&self) -> bool {
         true
     }
 
-    fn new_accumulator(&self, _spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator> {
-        Box::new(Counter::new(CommandResult { tasks: PlanHead::of(plan).tasks }))
+    fn plan_with_files(&self, spec: &[u8], files: &[TreeEntry], blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        plan::plan(spec, files.iter().cloned().map(InputFile::from).collect(), blobs)
     }
 
-    fn decode_accumulator(&self, _spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
-        Some(Box::new(Counter::decode(CommandResult { tasks: PlanHead::of(plan).tasks }, bytes)?))
+    fn renumber(&self, plan: &[u8], first: ShardIndex) -> Vec<u8> {
+        crate::encoding::encode(&(PlanHead { first, ..PlanHead::of(plan) }, tasks::Layout::of(plan)))
+    }
+
+    fn needs(&self, plan: &[u8]) -> TaskNeeds {
+        tasks::Layout::of(plan).needs
+    }
+
+    fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
+        task_result::outcomes(result)
+    }
+
+    fn document(&self, tasks: u64) -> Vec<u8> {
+        CommandResult { tasks }.encode()
     }
 }

@@ -5,12 +5,14 @@ use crate::faults::Faults;
 use crate::fields::{Type, duration};
 use alloc::vec::Vec;
 use forge_event::DurationMs;
-use forge_projections::adapter::TaskPolicy;
+use forge_projections::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// Maximum of [`TaskOptions::time_limit`].
 pub const TIME_LIMIT_MAX: DurationMs = DurationMs(30 * 86_400_000);
+/// Maximum of [`TaskOptions::grace_period`].
+const GRACE_PERIOD_MAX: DurationMs = DurationMs(600_000);
 /// Maximum of [`TaskOptions::log_limit`].
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
 /// The memory of a task whose job requires none.
@@ -26,6 +28,10 @@ crate::described! {
         /// How long one task may run. For Python, it applies to each call. At most `30d`.
         #[serde(with = "duration")]
         time_limit: DurationMs = with_default(time_limit(), "1h"),
+        /// How long a task gets between SIGTERM and SIGKILL. It applies at the time limit, on cancellation and when the
+        /// agent shuts down. At most `10m`.
+        #[serde(with = "duration")]
+        grace_period: DurationMs = with_default(grace_period(), "10s"),
         /// How many times a task that fails is run again.
         retries: u16 = with_default(Type::Integer(0..=20), 0),
         /// Stop the job once this many tasks have failed. By default, all tasks run.
@@ -44,6 +50,11 @@ fn time_limit() -> Type {
     formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
 }
 
+fn grace_period() -> Type {
+    let accepts = |text: &str| duration::parse(text).is_ok_and(|period| period <= GRACE_PERIOD_MAX);
+    formatted("a duration of at most 10m", "30s", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
+}
+
 impl Default for TaskOptions {
     fn default() -> TaskOptions {
         Type::Object(TaskOptions::fields()).read(&json!({}), &mut Faults::default()).expect("no option is required")
@@ -52,9 +63,16 @@ impl Default for TaskOptions {
 
 impl TaskOptions {
     /// Returns the options that the hub's rules enforce.
-    pub(crate) fn policy(&self) -> TaskPolicy {
-        let TaskOptions { time_limit, retries, max_failures, max_memory, network, .. } = *self;
-        TaskPolicy { time_limit, retries, max_failures, max_memory_bytes: max_memory, network }
+    pub(crate) fn policy(&self, batch_size_max: u32) -> ExecutionPolicy {
+        let TaskOptions { time_limit, grace_period, retries, max_failures, max_memory, network, .. } = *self;
+        ExecutionPolicy {
+            reproducibility: Reproducibility::Never,
+            allows_speculation: false,
+            software: Vec::new(),
+            consent: Some(Consent { network }),
+            metering: Some(Metering { time_limit, grace_period }),
+            tasks: Some(TaskPolicy { retries, max_failures, max_memory_bytes: max_memory, batch_size_max }),
+        }
     }
 
     /// Returns the memory of a task whose job requires none.

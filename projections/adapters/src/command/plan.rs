@@ -2,15 +2,14 @@
 //!
 //! The blob has each table's text followed by the offsets of its rows, and then the encoded program.
 
-use super::Slice;
 use super::fields::TASKS_MAX;
-use super::grid;
 use super::manifest::{self, FILES, InputFile};
 use super::program::Stored;
 use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
 use super::tasks::{Layout, PlanHead};
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
+use super::{Slice, grid};
 use crate::canonical::{canonical, parse_checked};
 use crate::encoding::encode;
 use crate::faults::{Faults, FileFault};
@@ -164,7 +163,9 @@ pub fn plan(spec: &[u8], more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Plan
         program,
         tasks,
         log_limit: spec.options.log_limit,
-        has_outputs: spec.all_outputs().next().is_some(),
+        first: 0,
+        has_outputs: spec.all_outputs().chain(&spec.checkpoint).next().is_some(),
+        has_checkpoint: !spec.checkpoint.is_empty(),
     };
     Ok(Plan { shard_count: tasks, body: encode(&(head, layout)), last: true })
 }

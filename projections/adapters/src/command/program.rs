@@ -10,6 +10,7 @@ use crate::encoding;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,7 @@ pub struct Payload {
     /// The encoded [`Program`]. It is the same for all tasks of a job, so it can be the key of a cache. Its blob also
     /// holds the job's tables, and ends with it.
     pub program: Slice,
+    /// Counts from 0 within the program.
     pub task: u32,
 }
 
@@ -75,6 +77,8 @@ pub struct Invocation {
     pub required_count: usize,
     /// The file that receives stdout.
     pub stdout: Option<String>,
+    /// Where the program saves its state, if it can.
+    pub checkpoint: Vec<Pattern>,
 }
 
 impl Program {
@@ -118,13 +122,14 @@ impl Program {
         &self.shared
     }
 
-    /// Returns what a task runs. It reads one row of each table, and nothing if the job has none.
+    /// Returns what the task at `position` in this program runs, given its number in the job. It reads one row of each
+    /// table.
     ///
     /// # Errors
     /// Any error from `blobs`, or `arguments-too-long`, `globs-too-long` or `unsafe-path` for some parameters.
-    pub fn invocation(&self, task: u32, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
+    pub fn invocation(&self, position: u32, task: u32, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
         let spec = self.spec();
-        let values = self.tasks.placeholders(task, self.tasks.values(task, blobs)?);
+        let values = self.tasks.placeholders(task, self.tasks.values(position, blobs)?);
         let mut bytes_left = ARGUMENTS_BYTES_MAX;
         let mut render = |template: &Template| {
             let text = template.render(&values, bytes_left).ok_or_else(|| {
@@ -161,6 +166,27 @@ impl Program {
             required_count: outputs.len() - spec.optional_outputs.len(),
             outputs,
             stdout,
+            checkpoint: self.tasks.checkpoint_patterns(&values)?,
         })
+    }
+
+    /// Adds the files of a checkpoint to a task's inputs, where they replace its own copies.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or what is wrong with the checkpoint, which another agent has written.
+    pub fn resume(&self, invocation: &mut Invocation, checkpoint: &Digest, blobs: &dyn Blobs) -> Result<(), Fault> {
+        let is_declared =
+            |path: &str| invocation.outputs.iter().chain(&invocation.checkpoint).any(|pattern| pattern.matches(path));
+        let is_among = |files: &[InputFile], path: &str| files.binary_search_by_key(&path, InputFile::path).is_ok();
+        let saved = super::checkpoint::load(checkpoint, blobs)?
+            .into_iter()
+            .filter(|entry| is_declared(&entry.path) && !is_among(&self.shared, &entry.path));
+        let saved =
+            manifest::sorted(saved.map(|entry| InputFile { entry, is_shared: false, is_writable: true }).collect())?;
+        invocation.inputs.retain(|input| !is_among(&saved, input.path()));
+        let mut all = manifest::sorted([&self.shared[..], &invocation.inputs, &saved].concat())?;
+        all.retain(|file| !file.is_shared || file.is_writable);
+        invocation.inputs = all;
+        Ok(())
     }
 }

@@ -23,6 +23,10 @@ pub struct Spec {
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
     pub stdout: Option<String>,
+    pub checkpoint: Vec<String>,
+    pub cpus_from: Option<String>,
+    pub memory_from: Option<String>,
+    pub time_limit_from: Option<String>,
     pub env: BTreeMap<String, String>,
     pub deterministic: bool,
     pub seed: u64,
@@ -65,10 +69,11 @@ impl Spec {
         self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs)
     }
 
-    /// Returns the JSON pointer of one of [`Spec::all_outputs`].
+    /// Returns the JSON pointer of one of [`Spec::all_outputs`], or of the checkpoint paths that follow them.
     pub(super) fn output_pointer(&self, at: usize) -> String {
         match at.checked_sub(self.outputs.len()) {
             None => format!("/spec/outputs/{at}"),
+            _ if let Some(at) = at.checked_sub(self.all_outputs().count()) => format!("/spec/checkpoint/{at}"),
             Some(0) if self.stdout.is_some() => "/spec/stdout".into(),
             Some(at) => format!("/spec/optional_outputs/{}", at - self.stdout.iter().len()),
         }

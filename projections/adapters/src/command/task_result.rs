@@ -4,7 +4,10 @@ use super::path::PATH_BYTES_MAX;
 use super::{Outputs, Slice};
 use crate::encoding::{self};
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
+use forge_event::{Digest, DurationMs};
+use forge_projections::adapter::{TaskOutcome, TaskVerdict};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -12,6 +15,8 @@ use serde_json::{Map, Value};
 pub const FIELDS_BYTES_MAX: usize = 4096;
 /// Maximum size of a [`TaskValue::Inline`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 256;
+/// The last call of a batch has measurements of its own if it took longer than this.
+const SHARED_ROW_MS_MAX: u64 = 100;
 /// Maximum nesting of the fields. JSON parsers limit the depth of the responses that contain them.
 const FIELDS_DEPTH_MAX: usize = 32;
 
@@ -48,9 +53,20 @@ impl TaskValue {
             TaskValue::Stored(slice) => slice.bytes,
         }
     }
+
+    fn split_at(&self, at: u64) -> [TaskValue; 2] {
+        [0..at, at..self.bytes()].map(|part| match self {
+            TaskValue::Inline(bytes) => TaskValue::Inline(bytes[part.start as usize..part.end as usize].into()),
+            TaskValue::Stored(slice) => TaskValue::Stored(Slice {
+                offset: slice.offset.saturating_add(part.start),
+                bytes: part.end - part.start,
+                ..*slice
+            }),
+        })
+    }
 }
 
-/// How a task ended. Anything but `Exited(0)` is a failure.
+/// How an attempt at a task ended. Only `Exited(0)` is a success.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
     Exited(u8),
@@ -73,6 +89,12 @@ pub enum Outcome {
     Raised(String),
     /// A Python worker exited with 0, or sent an invalid reply, before the function had returned.
     NoReturn,
+    /// The hub refused to store what the program wrote, for this reason.
+    NotStored(String),
+    /// It was told to stop, or its agent was, so that its exit status means nothing.
+    Interrupted,
+    /// It has saved its state in this [`checkpoint`](super::checkpoint).
+    Checkpointed(Digest),
 }
 
 impl Outcome {
@@ -81,13 +103,28 @@ impl Outcome {
         let cut = |text: &mut String| !text.split_off(text.floor_char_boundary(PATH_BYTES_MAX)).is_empty();
         match self {
             Outcome::MissingOutput { pattern, written, .. } => cut(pattern) | cut(written),
-            Outcome::UnsafeOutput(text) | Outcome::Raised(text) => cut(text),
+            Outcome::UnsafeOutput(text) | Outcome::Raised(text) | Outcome::NotStored(text) => cut(text),
             _ => false,
         }
     }
 
     pub fn is_success(&self) -> bool {
         *self == Outcome::Exited(0)
+    }
+
+    pub fn checkpoint(&self) -> Option<Digest> {
+        if let Outcome::Checkpointed(digest) = self { Some(*digest) } else { None }
+    }
+
+    fn verdict(&self) -> TaskVerdict {
+        match self {
+            Outcome::Exited(0) => TaskVerdict::Succeeded,
+            Outcome::OutOfMemory => TaskVerdict::OutOfMemory,
+            Outcome::NotStored(_) => TaskVerdict::Refused,
+            Outcome::Interrupted => TaskVerdict::Preempted,
+            Outcome::Checkpointed(digest) => TaskVerdict::Checkpointed(*digest),
+            _ => TaskVerdict::Failed,
+        }
     }
 
     /// Returns the name of this kind of failure in the REST API.
@@ -102,6 +139,8 @@ impl Outcome {
             Outcome::UnsafeOutput(_) => "unsafe_output",
             Outcome::TooManyOutputs => "too_many_outputs",
             Outcome::Raised(_) => "exception",
+            Outcome::NotStored(_) => "quota_exceeded",
+            Outcome::Interrupted | Outcome::Checkpointed(_) => "lost",
         }
     }
 }
@@ -131,6 +170,46 @@ pub struct TaskResult {
     pub outputs: Outputs,
     /// Only a Python task has one. If that has succeeded, it must.
     pub value: Option<TaskValue>,
+    /// Set for a batch of Python calls. `outcome` is that of the last, which also gets the logs.
+    pub earlier: Option<EarlierCalls>,
+}
+
+/// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
+/// slow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct EarlierCalls {
+    pub count: u16,
+    /// Their part of the result's duration and of its value.
+    pub duration_ms: u64,
+    pub value_bytes: u64,
+}
+
+/// Splits a result into that of its [`EarlierCalls`] and that of its last, unless they can share a row.
+pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
+    let whole =
+        TaskResult::decode(bytes).unwrap_or_else(|| TaskResult { outcome: Outcome::NoReturn, ..TaskResult::default() });
+    let earlier = whole.earlier.unwrap_or_default();
+    let outcome = |count, of: &TaskResult, result| TaskOutcome {
+        count,
+        verdict: of.outcome.verdict(),
+        duration: DurationMs(of.duration_ms),
+        result,
+    };
+    let last_ms = whole.duration_ms.saturating_sub(earlier.duration_ms);
+    let stands_out = earlier.count > 0
+        && (!whole.outcome.is_success() || last_ms > SHARED_ROW_MS_MAX || whole.stdout.or(whole.stderr).is_some());
+    let Some(value) = whole.value.as_ref().filter(|_| stands_out) else {
+        return alloc::vec![outcome(u32::from(earlier.count) + 1, &whole, bytes.clone())];
+    };
+    let [head, tail] = value.split_at(earlier.value_bytes.min(value.bytes())).map(Some);
+    let first = TaskResult {
+        duration_ms: whole.duration_ms - last_ms,
+        memory_limit_bytes: whole.memory_limit_bytes,
+        value: head,
+        ..TaskResult::default()
+    };
+    let last = TaskResult { duration_ms: last_ms, value: tail, earlier: None, ..whole };
+    alloc::vec![outcome(earlier.count.into(), &first, first.encode().into()), outcome(1, &last, last.encode().into())]
 }
 
 impl TaskResult {
@@ -143,6 +222,11 @@ impl TaskResult {
 
     pub fn decode(bytes: &[u8]) -> Option<TaskResult> {
         encoding::decode(bytes)
+    }
+
+    /// Returns just the measurements and the logs, with another outcome.
+    pub fn without_products(self, outcome: Outcome) -> TaskResult {
+        TaskResult { outcome, fields: None, outputs: Outputs::default(), value: None, ..self }
     }
 
     /// Returns the slices of the logs, the outputs and the value that are not empty.
@@ -234,6 +318,7 @@ mod tests {
             stderr: log,
             outputs,
             value: None,
+            earlier: None,
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

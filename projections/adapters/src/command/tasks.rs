@@ -10,7 +10,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault, TaskNeeds};
 use serde::{Deserialize, Serialize};
 
 /// A parameter of a job.
@@ -53,6 +53,15 @@ pub(super) struct Layout {
     pub extents: Vec<Extent>,
     /// For each output pattern, whether it differs between all tasks.
     pub is_distinct: Vec<bool>,
+    pub needs: TaskNeeds,
+}
+
+impl Layout {
+    /// # Panics
+    /// If `plan` is not the body of a command's plan.
+    pub fn of(plan: &[u8]) -> Layout {
+        postcard::from_bytes::<(PlanHead, Layout)>(plan).expect("the plan is a command's").1
+    }
 }
 
 /// The start of a plan's body, which is all that most shards need of it. The [`Layout`] follows.
@@ -63,6 +72,9 @@ pub(super) struct PlanHead {
     pub tasks: u64,
     pub log_limit: u64,
     pub has_outputs: bool,
+    pub has_checkpoint: bool,
+    /// The number of its first task within the job.
+    pub first: u32,
 }
 
 impl PlanHead {
@@ -83,13 +95,14 @@ pub(crate) fn task_seed(job_seed: u64, task: u32) -> u32 {
     })
 }
 
-/// The tasks of a planned job. Only the parameters that come from a table need [`Blobs`], which reads just their row.
+/// The tasks of one plan. Only the parameters that come from a table need [`Blobs`], which reads just their row.
 #[derive(Clone, Debug)]
 pub struct Tasks {
     spec: Spec,
     layout: Layout,
     blob: Digest,
     outputs: Vec<OutputTemplate>,
+    checkpoint: Vec<OutputTemplate>,
 }
 
 impl Tasks {
@@ -99,21 +112,29 @@ impl Tasks {
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
     }
 
-    /// Returns tasks without output files, whose only parameter counts from 0 in steps of `step`.
-    pub(crate) fn numbered(count: u32, name: &str, step: u32) -> Tasks {
-        let to = i64::from(count.saturating_sub(1)) * i64::from(step);
-        let each = vec![Axis::Range { name: name.into(), from: 0, to, step: step.into() }];
+    /// Returns tasks without output files, whose only parameter is their number.
+    pub(crate) fn numbered(count: u64, name: &str) -> Tasks {
+        let each = vec![Axis::Range { name: name.into(), from: 0, to: count.cast_signed() - 1, step: 1 }];
         let parameters = vec![Parameter { name: name.into(), is_numeric: true }];
-        let extents = vec![Extent { rows: count.into(), ..Extent::default() }];
-        let layout = Layout { parameters, extents, is_distinct: Vec::new() };
-        Tasks { spec: Spec { each, ..Spec::default() }, layout, blob: Digest::default(), outputs: Vec::new() }
+        let extents = vec![Extent { rows: count, ..Extent::default() }];
+        let layout = Layout { parameters, extents, is_distinct: Vec::new(), needs: TaskNeeds::default() };
+        Tasks::new(Spec { each, ..Spec::default() }, layout, Digest::default()).expect("there are no patterns to parse")
+    }
+
+    /// Returns the tasks as part of an open job, whose other tasks can have the same outputs.
+    pub(super) fn among_others(mut self) -> Tasks {
+        for (output, is_distinct) in self.outputs.iter().zip(&mut self.layout.is_distinct) {
+            *is_distinct &= output.0.sources().next().is_some();
+        }
+        self
     }
 
     pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {
-        let mut tasks = Tasks { spec, layout, blob, outputs: Vec::new() };
+        let mut tasks = Tasks { spec, layout, blob, outputs: Vec::new(), checkpoint: Vec::new() };
         let names = tasks.names();
-        let outputs = tasks.spec.all_outputs().map(|text| OutputTemplate::parse(text, &names).ok());
-        tasks.outputs = outputs.collect::<Option<_>>()?;
+        let parse = |text: &String| OutputTemplate::parse(text, &names).ok();
+        tasks.outputs = tasks.spec.all_outputs().map(parse).collect::<Option<_>>()?;
+        tasks.checkpoint = tasks.spec.checkpoint.iter().map(parse).collect::<Option<_>>()?;
         Some(tasks)
     }
 
@@ -172,9 +193,17 @@ impl Tasks {
 
     /// Returns the output patterns of a task.
     pub(super) fn patterns(&self, values: &Values) -> Result<Vec<Pattern>, Fault> {
+        Tasks::render(&self.outputs, values)
+    }
+
+    pub(super) fn checkpoint_patterns(&self, values: &Values) -> Result<Vec<Pattern>, Fault> {
+        Tasks::render(&self.checkpoint, values)
+    }
+
+    fn render(templates: &[OutputTemplate], values: &Values) -> Result<Vec<Pattern>, Fault> {
         let fault =
             |(text, why): (String, &str)| Fault::new("unsafe-path", format!("output {:?} {why}", excerpt(&text)));
-        let patterns = self.outputs.iter().map(|output| output.pattern(values).map_err(fault));
+        let patterns = templates.iter().map(|output| output.pattern(values).map_err(fault));
         let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
         check_globs(&patterns).map_err(|detail| Fault::new("globs-too-long", detail))?;
         Ok(patterns)

@@ -66,13 +66,16 @@ fn check_tree(entries: &[TreeEntry]) -> u32 {
 /// Runs the checks that need no blobs. The task's patterns depend on its parameters, which may be in one.
 pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
-    let bits = check_limits(&result, PlanHead::of(plan).log_limit) | unless(result.value.is_none(), CHECK_UNDECLARED);
+    let bits = check_limits(&result, PlanHead::of(plan).log_limit)
+        | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
+        | unless(result.outcome.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
     if let (0, Outputs::Inline(entries)) = (bits, &result.outputs) { check_tree(entries) } else { bits }
 }
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
 pub(super) fn check_blobs(spec: &[u8], plan: &[u8], task: u32, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
+    result.outcome.checkpoint().map(|digest| blobs.bytes(&digest)).transpose()?;
     let bits = check_slices(result.slices(), blobs)?;
     if bits != 0 || result.outputs.count() == 0 {
         return Ok(bits);
@@ -90,7 +93,9 @@ pub(super) fn check_blobs(spec: &[u8], plan: &[u8], task: u32, result: &[u8], bl
         return Ok(bits);
     }
     let Some(tasks) = Tasks::of(spec, plan) else { return Ok(CHECK_UNDECLARED) };
-    let patterns = tasks.patterns(&tasks.placeholders(task, tasks.values(task, blobs)?)).unwrap_or_default();
+    let patterns = tasks
+        .patterns(&tasks.placeholders(PlanHead::of(plan).first + task, tasks.values(task, blobs)?))
+        .unwrap_or_default();
     for entry in &entries {
         blobs.ensure_wanted()?;
         if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {

@@ -32,7 +32,7 @@ use codec::Word;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    Reproducibility, ShardCosts, SpecFault, UploadLimit,
+    Reducer, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use serde_json::Value;
 use spec::Spec;
@@ -98,6 +98,10 @@ impl Adapter for Ffmpeg {
 
     fn version(&self) -> u16 {
         3
+    }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -166,10 +170,6 @@ impl Adapter for Ffmpeg {
         PERMANENT.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 
-    fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
-        3
-    }
-
     fn policy(&self, _: &[u8]) -> ExecutionPolicy {
         ExecutionPolicy {
             reproducibility: Reproducibility::SameBuild,
@@ -203,6 +203,12 @@ impl Adapter for Ffmpeg {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         verify::check_blobs(&Stage::of(plan), result, blobs)
+    }
+}
+
+impl Reducer for Ffmpeg {
+    fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
+        3
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

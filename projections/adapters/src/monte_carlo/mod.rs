@@ -34,7 +34,8 @@ use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
+    SpecFault,
 };
 use model::Model;
 use plan::ShardLayout;
@@ -55,6 +56,10 @@ impl Adapter for MonteCarlo {
 
     fn version(&self) -> u16 {
         3
+    }
+
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -136,6 +141,16 @@ impl Adapter for MonteCarlo {
         plan::payload(&parse_checked::<Spec>(spec), layout(plan), shard).encode()
     }
 
+    fn shard_blobs(&self, spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
+        parse_checked::<Spec>(spec).model().blob().copied().into_iter().collect()
+    }
+
+    fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
+        verify::check(&parse_checked::<Spec>(spec), layout(plan), shard, result)
+    }
+}
+
+impl Reducer for MonteCarlo {
     fn resumable_cells(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
         let spec = parse_checked::<Spec>(spec);
         layout(plan).range(spec.samples, shard).map(|(_, count)| count)
@@ -145,14 +160,6 @@ impl Adapter for MonteCarlo {
         let whole = layout(plan);
         let (first, _) = whole.range(parse_checked::<Spec>(spec).samples, shard).expect("the shard is in the plan");
         ShardLayout { part: Some((first + cells.start, cells.end - cells.start)), ..whole }.encode()
-    }
-
-    fn shard_blobs(&self, spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
-        parse_checked::<Spec>(spec).model().blob().copied().into_iter().collect()
-    }
-
-    fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
-        verify::check(&parse_checked::<Spec>(spec), layout(plan), shard, result)
     }
 
     fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {

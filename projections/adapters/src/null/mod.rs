@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, SpecFault,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -85,6 +85,10 @@ impl Adapter for Null {
         1
     }
 
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        Some(self)
+    }
+
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
         let read = fields::describe().read::<Spec>(spec, &mut faults);
@@ -130,7 +134,9 @@ impl Adapter for Null {
         }
         bits
     }
+}
 
+impl Reducer for Null {
     fn accumulators_are_small(&self) -> bool {
         true
     }

@@ -9,7 +9,7 @@ use serde_json::json;
 
 /// Maximum number of items in a job.
 pub const ITEMS_MAX: u64 = command::TASKS_MAX;
-/// Maximum number of items in a task.
+/// Maximum number of calls in a batch.
 pub const BATCH_SIZE_MAX: u64 = 1000;
 /// Maximum number of requirements in `packages`.
 pub const PACKAGES_MAX: usize = 1024;
@@ -84,7 +84,7 @@ pub fn describe() -> Kind {
             "batch_size",
             Type::Integer(1..=BATCH_SIZE_MAX),
             1,
-            "How many consecutive items make up one task. Its calls run one by one.",
+            "The most calls that go to a worker together, once they have proved to be short. Each has its own outcome. Return values become `fields` only if this is 1.",
         ),
         with_default(
             "objects",

@@ -66,12 +66,6 @@ pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<(), FileFault> 
     }
 }
 
-/// Returns the items of a task, in a job with `count` of them.
-pub(super) fn batch(task: u32, batch_size: u32, count: u32) -> Range<u32> {
-    let first = task.saturating_mul(batch_size);
-    first..first.saturating_add(batch_size).min(count)
-}
-
 /// Returns where the pickles of a batch are, in a job with `count` items.
 pub(super) fn ranges(
     items: &Source,

@@ -1,4 +1,5 @@
-//! The `python` kind: a function, called once for each item on a warm worker. A task, which is a shard, is a batch of items.
+//! The `python` kind: a function, called once for each item on a warm worker. Each call is a task, and short ones share
+//! a lease.
 //!
 //! It is the [`command`](crate::command) kind with another way to start a task, and has the same [`TaskResult`], limits
 //! and manifest. An agent gets a [`Payload`], loads the job's [`Spec`] once, and reads only the [`Payload::calls`] of each
@@ -18,20 +19,19 @@ pub use source::{INLINE_BYTES_MAX, Source};
 pub use spec::Spec;
 
 use crate::canonical::{canonical, parse_checked};
-use crate::command::Outputs;
-use crate::command::result::Counter;
 use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
-use crate::command::{Command, PACK_BYTES_MAX, TaskResult, Tasks};
+use crate::command::{Command, Outputs, PACK_BYTES_MAX, TaskResult};
 use crate::faults::{Faults, FileFault};
+use crate::results::Document;
 use crate::{encoding, json};
-use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskOutcome, TaskPolicy, UploadLimit,
+    Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    TaskAdapter, TaskOutcome, UploadLimit,
 };
 use result::PythonResult;
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,6 @@ const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct PlanBody {
     items: u32,
-    batch_size: u32,
     log_limit: u64,
     /// The digest of the canonical spec.
     spec: Digest,
@@ -64,27 +63,16 @@ impl PlanBody {
         let Spec { items, batch_size, options, .. } = parse_checked(spec);
         let items = items::count(&items, blobs)?;
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
-        Ok(PlanBody { items, batch_size, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored })
+        Ok(PlanBody { items, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored })
     }
 
     fn of(plan: &[u8]) -> PlanBody {
         postcard::from_bytes(plan).expect("the plan is that of a Python job")
     }
 
-    fn task_count(&self) -> u32 {
-        self.items.div_ceil(self.batch_size)
-    }
-
     fn into_plan(self) -> Plan {
-        Plan { shard_count: self.task_count().into(), body: encoding::encode(&self), last: true }
+        Plan { shard_count: self.items.into(), body: encoding::encode(&self), last: true }
     }
-}
-
-/// Returns the tasks of a job, given the body of its plan. Their only parameter is the number of their first item.
-pub(crate) fn tasks(plan: &[u8]) -> Option<Tasks> {
-    let body: PlanBody = encoding::decode(plan)?;
-    let name = if body.batch_size == 1 { "item" } else { "first_item" };
-    Some(Tasks::numbered(body.task_count(), name, body.batch_size))
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,7 +84,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -137,20 +125,11 @@ impl Adapter for Python {
         Ok(body.into_plan())
     }
 
-    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).options.default_memory_bytes()
-    }
-
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
         let mut software = vec![format!("python-{}", spec.python)];
         software.extend(spec.packages.as_ref().map(|_| UV.into()));
-        let tasks = TaskPolicy { time_limit: spec.task_time_limit(), ..spec.options.policy() };
-        ExecutionPolicy { software, ..ExecutionPolicy::of_tasks(tasks, false) }
-    }
-
-    fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
-        Command.task_outcome(result)
+        ExecutionPolicy { software, ..spec.options.policy(spec.batch_size) }
     }
 
     fn is_permanent(&self, code: &str) -> bool {
@@ -158,10 +137,8 @@ impl Adapter for Python {
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
-        plans.first().map_or_else(Metadata::new, |plan| {
-            let body = PlanBody::of(plan);
-            json::object([("items", body.items.into()), ("tasks", body.task_count().into())])
-        })
+        let count = plans.iter().map(|plan| PlanBody::of(plan).items).reduce(u32::saturating_add);
+        count.map_or_else(Metadata::new, |count| json::object([("items", count.into()), ("tasks", count.into())]))
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
@@ -179,7 +156,10 @@ impl Adapter for Python {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
         verify::check_limits(&result, PlanBody::of(plan).log_limit)
-            | verify::unless(result.outputs == Outputs::default(), CHECK_UNDECLARED)
+            | verify::unless(
+                result.outputs == Outputs::default() && result.outcome.checkpoint().is_none(),
+                CHECK_UNDECLARED,
+            )
             | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)
     }
 
@@ -198,15 +178,21 @@ impl Adapter for Python {
         TaskResult::decode(result).map_or(Ok(CHECK_DECODE), |result| verify::check_slices(result.slices(), blobs))
     }
 
-    fn accumulators_are_small(&self) -> bool {
-        true
+    fn tasks(&self) -> Option<&dyn TaskAdapter> {
+        Some(self)
+    }
+}
+
+impl TaskAdapter for Python {
+    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
+        parse_checked::<Spec>(spec).options.default_memory_bytes()
     }
 
-    fn new_accumulator(&self, _spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator> {
-        Box::new(Counter::new(PythonResult { tasks: PlanBody::of(plan).task_count().into() }))
+    fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
+        Command.outcomes(result)
     }
 
-    fn decode_accumulator(&self, _spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
-        Some(Box::new(Counter::decode(PythonResult { tasks: PlanBody::of(plan).task_count().into() }, bytes)?))
+    fn document(&self, tasks: u64) -> Vec<u8> {
+        PythonResult { tasks }.encode()
     }
 }

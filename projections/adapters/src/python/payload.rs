@@ -53,12 +53,13 @@ impl Payload {
         spec.map_err(|error| Fault::new("bad-payload", format!("invalid spec: {error}")))
     }
 
-    /// Returns the calls of this task in order, of which there is at least one. It reads only their part of the index.
+    /// Returns the calls of a batch of `count` tasks that starts with this one, of which there is at least one. It
+    /// reads only their part of the index.
     ///
     /// # Errors
     /// Any error from `blobs`, or `bad-items`.
-    pub fn calls(&self, spec: &Spec, blobs: &dyn Blobs) -> Result<Vec<Call>, Fault> {
-        let batch = items::batch(self.task, spec.batch_size, self.items);
+    pub fn calls(&self, spec: &Spec, count: u32, blobs: &dyn Blobs) -> Result<Vec<Call>, Fault> {
+        let batch = self.task..self.task.saturating_add(count).min(self.items);
         let pickles = items::ranges(&spec.items, batch.clone(), self.items, blobs)?;
         Ok(batch.zip(pickles).map(|(item, pickle)| Call { item, pickle }).collect())
     }

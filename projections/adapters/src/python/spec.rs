@@ -1,12 +1,12 @@
 //! The spec of a Python job.
 
 use super::source::Source;
-use crate::command::{self, InputFile, TIME_LIMIT_MAX, TaskOptions, manifest};
+use crate::command::{self, InputFile, TaskOptions, manifest};
 use crate::faults::FileFault;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs};
+use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub struct Spec {
     pub modules: Option<Digest>,
     pub function: Source,
     pub items: Source,
-    /// The number of items in each task, of which the last may have fewer.
+    /// The most calls that may share a lease.
     pub batch_size: u32,
     pub objects: Vec<Digest>,
     /// The function's name, for display.
@@ -37,11 +37,6 @@ impl Spec {
     /// Returns the settings that the job shares with commands, as the spec of a command without arguments.
     pub fn settings(&self) -> command::Spec {
         command::Spec { env: self.env.clone(), seed: self.seed, options: self.options.clone(), ..Default::default() }
-    }
-
-    /// Returns how long all calls of a task may take together.
-    pub fn task_time_limit(&self) -> DurationMs {
-        DurationMs(self.options.time_limit.0.saturating_mul(self.batch_size.into()).min(TIME_LIMIT_MAX.0))
     }
 
     /// Returns the files of `modules`, sorted by path. Their paths are safe, and do not collide.

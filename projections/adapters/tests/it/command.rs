@@ -2,13 +2,12 @@
 
 use forge_adapters::command::verify::*;
 use forge_adapters::command::{
-    self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, TreeEntry,
-    manifest,
+    self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, Spec, TaskResult,
+    Tasks, TreeEntry, manifest,
 };
-use forge_adapters::command::{Spec, TaskResult, Tasks};
 use forge_conformance::MemoryBlobs;
 use forge_event::Digest;
-use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskVerdict};
+use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use serde_json::{Value, json};
 
 struct Job {
@@ -27,7 +26,7 @@ impl Job {
     fn run(&self, task: u32) -> (Program, Invocation) {
         let payload = Payload::decode(&Command.payload(&self.spec, &self.plan.body, task)).expect("a payload");
         let program = Program::load(&payload.program, &self.blobs).expect("a program");
-        let invocation = program.invocation(payload.task, &self.blobs).expect("an invocation");
+        let invocation = program.invocation(payload.task, payload.task, &self.blobs).expect("an invocation");
         (program, invocation)
     }
 
@@ -214,7 +213,7 @@ fn globs_of_a_task_have_a_total_length() {
     let each = json!([{"name": "f", "values": ["a", long]}]);
     let spec = json!({"argv": ["true"], "each": each, "outputs": ["{f}/*.png", "{f}/*.csv"]});
     let job = Job::plan(spec, MemoryBlobs::default());
-    assert_eq!(job.run(0).0.invocation(1, &job.blobs).map_err(|fault| fault.code), Err("globs-too-long"));
+    assert_eq!(job.run(0).0.invocation(1, 1, &job.blobs).map_err(|fault| fault.code), Err("globs-too-long"));
     let result = TaskResult {
         outputs: Outputs::Inline(vec![output(&format!("{long}/a.png"), Slice::default())]),
         ..TaskResult::default()
@@ -225,7 +224,7 @@ fn globs_of_a_task_have_a_total_length() {
 #[test]
 fn only_exit_code_zero_succeeds() {
     let outcomes = [Outcome::Exited(0), Outcome::Exited(1), Outcome::UnsafeOutput("a".into()), Outcome::OutOfMemory];
-    let verdicts =
-        outcomes.map(|outcome| Command.task_outcome(&TaskResult { outcome, ..TaskResult::default() }.encode()).verdict);
+    let verdicts = outcomes
+        .map(|outcome| Command.outcomes(&TaskResult { outcome, ..TaskResult::default() }.encode().into())[0].verdict);
     assert_eq!(verdicts, [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::Failed, TaskVerdict::OutOfMemory]);
 }

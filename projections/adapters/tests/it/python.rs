@@ -1,12 +1,14 @@
 //! A Python job from its spec to the calls of each task, and the checks on what an agent sends back.
 
 use forge_adapters::command::verify::*;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry};
+use forge_adapters::command::{
+    EarlierCalls, INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
+};
 use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{self, Call, Payload, Python};
+use forge_adapters::python::{Call, Payload, Python};
 use forge_conformance::MemoryBlobs;
 use forge_event::DurationMs;
-use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use serde_json::{Value, json};
 
 struct Job {
@@ -47,7 +49,7 @@ impl Job {
             spec.items.read(pickle.start, &mut bytes, &self.blobs).expect("a readable pickle");
             (item, String::from_utf8(bytes).expect("digits"))
         };
-        payload.calls(&spec, &self.blobs).expect("a task of the job").into_iter().map(read).collect()
+        payload.calls(&spec, spec.batch_size, &self.blobs).expect("a task of the job").into_iter().map(read).collect()
     }
 
     fn check(&self, result: &TaskResult) -> u32 {
@@ -61,14 +63,15 @@ impl Job {
 
 #[test]
 fn batches_cover_every_item_once_and_in_order() {
-    for (count, batch_size, tasks) in [(1, 1, 1), (12, 4, 3), (13, 4, 4), (3, 1000, 1)] {
+    for (count, batch_size) in [(1u32, 1), (12, 4), (13, 4), (3, 1000)] {
         let job = Job::plan(count.into(), &json!({"batch_size": batch_size}));
-        assert_eq!(job.plan.shard_count, u64::from(tasks));
-        let calls: Vec<_> = (0..tasks).flat_map(|task| job.calls(task)).collect();
+        assert_eq!(job.plan.shard_count, u64::from(count));
+        let calls: Vec<_> = (0..count).step_by(batch_size).flat_map(|task| job.calls(task)).collect();
         assert_eq!(calls, (0..count).map(|item: u32| (item, item.to_string())).collect::<Vec<_>>());
 
-        let beyond = job.payload(tasks);
-        let fault = beyond.calls(&beyond.load_spec(&job.blobs).expect("a spec"), &job.blobs).expect_err("no such task");
+        let beyond = job.payload(count);
+        let fault =
+            beyond.calls(&beyond.load_spec(&job.blobs).expect("a spec"), 1, &job.blobs).expect_err("no such task");
         assert_eq!(fault.code, "bad-items");
     }
 }
@@ -82,23 +85,39 @@ fn spec_is_a_blob_only_in_a_large_job() {
 }
 
 #[test]
-fn task_is_listed_with_its_first_item() {
-    let job = Job::plan(13, &json!({"batch_size": 4}));
-    let tasks = forge_adapters::tasks_of(python::KIND, &job.spec, &job.plan.body).expect("tasks");
-    assert_eq!((tasks.count(), tasks.parameters()[0].name.as_str()), (4, "first_item"));
-    assert_eq!(tasks.values(3, &job.blobs).expect("no blob is read"), ["12"]);
+fn failed_call_is_split_from_the_earlier_ones_of_its_batch() {
+    let (earlier, value) =
+        (Some(EarlierCalls { count: 3, duration_ms: 5, value_bytes: 3 }), Some(TaskValue::Inline(b"abcd".into())));
+    let parts = |outcome| {
+        let result = TaskResult { outcome, duration_ms: 12, earlier, value: value.clone(), ..TaskResult::default() };
+        let parts = Python.outcomes(&result.encode().into()).into_iter();
+        Vec::from_iter(parts.map(|part| {
+            (
+                part.count,
+                part.verdict,
+                part.duration.0,
+                TaskResult::decode(&part.result).and_then(|result| result.value),
+            )
+        }))
+    };
+    let inline = |bytes: &[u8]| Some(TaskValue::Inline(bytes.into()));
+    assert_eq!(parts(Outcome::Exited(0)), [(4, TaskVerdict::Succeeded, 12, inline(b"abcd"))]);
+    assert_eq!(
+        parts(Outcome::Timeout),
+        [(3, TaskVerdict::Succeeded, 5, inline(b"abc")), (1, TaskVerdict::Failed, 7, inline(b"d"))]
+    );
 }
 
 #[test]
 fn policy_requires_the_interpreter_and_allows_the_time_limit_for_each_call() {
     let policy = |settings: Value| {
         let policy = Python.policy(&Job::plan(1, &settings).spec);
-        (policy.software.join(" "), policy.tasks.expect("a job with tasks").time_limit)
+        (policy.software.join(" "), policy.metering.expect("a job with tasks").time_limit)
     };
-    assert_eq!(policy(json!({"time_limit": "2s", "batch_size": 7})), ("python-3.10".into(), DurationMs(14_000)));
+    assert_eq!(policy(json!({"time_limit": "2s", "batch_size": 7})), ("python-3.10".into(), DurationMs(2_000)));
     assert_eq!(
         policy(json!({"time_limit": "2d", "batch_size": 1000, "packages": []})),
-        ("python-3.10 uv".into(), DurationMs(30 * 86_400_000))
+        ("python-3.10 uv".into(), DurationMs(2 * 86_400_000))
     );
 }
 

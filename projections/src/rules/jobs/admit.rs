@@ -3,7 +3,7 @@
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
 
 use super::obstacle::check_schedulable;
-use crate::adapter::Adapters;
+use crate::adapter::{Adapter, Adapters};
 use crate::demand::Demand;
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
@@ -48,9 +48,6 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     e.limits.0.iter().try_for_each(|(limit, amount)| check_limit(*limit, *amount))?;
     check_verify(e.verify)?;
 
-    ensure(e.spec.len() <= INLINE_BYTES_MAX, || {
-        Rejection::invalid("/spec", "too-large-inline", "the spec exceeds 64 KiB")
-    })?;
     let adapter = adapters.adapter(&e.kind, e.adapter_version).ok_or_else(|| {
         Rejection::invalid(
             "/kind",
@@ -58,20 +55,35 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
             format!("the leader does not support version {} of kind `{}`", e.adapter_version, e.kind),
         )
     })?;
-    let spec = serde_json::from_slice(&e.spec)
-        .map_err(|_| Rejection::invalid("/spec", "invalid-request", "the spec is not valid JSON"))?;
-    let checked = adapter.check_spec(&spec, e.shard_cells);
-    let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
-    ensure(checked.spec == e.spec && checked.inputs == e.inputs, || {
-        Rejection::internal("the spec is not in canonical form")
+    check_spec(adapter, &e.spec, &e.inputs, e.shard_cells)?;
+    ensure(!e.is_open || (adapter.tasks().is_some() && e.reuses.is_none()), || {
+        Rejection::out_of_range("/open", "only a new job with tasks can be open")
     })?;
 
     super::dependencies::admit(world, e, adapter)?;
     check_inputs_exist(world, e)?;
     tasks::reuse::admit(world, e, adapter)?;
     check_verifiable(world, e, adapters)?;
-    check_project_limits(world, e.project, adapter.accumulator_bytes_expected(&e.spec), e.allow_wait)?;
-    check_schedulable(world, &world.demand_of(e, adapter.policy(&e.spec).tasks), e.allow_wait)
+    check_project_limits(
+        world,
+        e.project,
+        adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
+        e.allow_wait,
+    )?;
+    check_schedulable(world, &world.demand_of(e, adapter.policy(&e.spec).consent), e.allow_wait)
+}
+
+pub fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
+    ensure(spec.len() <= INLINE_BYTES_MAX, || {
+        Rejection::invalid("/spec", "too-large-inline", "the spec exceeds 64 KiB")
+    })?;
+    let parsed = serde_json::from_slice(spec)
+        .map_err(|_| Rejection::invalid("/spec", "invalid-request", "the spec is not valid JSON"))?;
+    let checked = adapter.check_spec(&parsed, shard_cells);
+    let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
+    ensure(checked.spec == spec && checked.inputs == inputs, || {
+        Rejection::internal("the spec is not in canonical form")
+    })
 }
 
 fn check_label_count(count: usize) -> Admitted {
@@ -171,7 +183,7 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     let policy = adapters.adapter(&e.kind, e.adapter_version).map(|adapter| adapter.policy(&e.spec));
     ensure(
-        policy.as_ref().is_none_or(|policy| policy.tasks.is_none()) || ordered_checks_percent(e.verify) == 0,
+        policy.as_ref().is_none_or(|policy| policy.is_verifiable()) || ordered_checks_percent(e.verify) == 0,
         || Rejection::out_of_range("/verify", "the results of your own program cannot be verified; omit `verify`"),
     )?;
     let is_reproducible = policy.is_some_and(|policy| policy.is_bit_exact());

@@ -21,7 +21,11 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {
+    let was_open = world.jobs[e.job].accepts_tasks;
     world.jobs.change(e, world.batch.index);
+    if was_open {
+        world.jobs.conclude_tasks(e.job, world.batch.index);
+    }
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
 }
 
@@ -47,14 +51,16 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
-    let demand = world.demand_of(&job.submitted, job.tasks);
+    let demand = world.demand_of(&job.submitted, job.consent);
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
         planned: world.batch.index,
         last: e.last,
         discarded: false,
-        accumulator_bytes: adapter.accumulator_bytes_max(spec, &plan),
+        accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
+        needs: adapter.tasks().map(|tasks| tasks.needs(&e.plan_body)).unwrap_or_default().into(),
+        added_spec: None,
         shard_cost_ns,
         demand: demand.for_stage(adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
     };
@@ -108,9 +114,7 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     let (stages, accumulators) = (world.jobs[e.job].valid_stages(), world.aggregation.accumulators());
     let unchecked: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
-    // Tasks are never recalled.
-    let unchecked = unchecked.into_iter().filter(|_| world.jobs[e.job].tasks.is_none()).collect();
-    world.jobs.set_result(e, unchecked, world.batch.index);
+    world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
     world.batch.reduced.push(e.job);
 }
 
@@ -133,9 +137,10 @@ pub fn failed(world: &mut World, e: &JobFailed) {
         Failure::Deadline(_) => None,
         Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(requeued),
         Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
-        Failure::Credits { .. } | Failure::NoPrice(_) | Failure::AccumulatorQuota { .. } => {
-            world.jobs[e.job].stages.last().map(|stage| stage.planned)
-        }
+        Failure::Credits { .. }
+        | Failure::NoPrice(_)
+        | Failure::TaskTooLarge(..)
+        | Failure::AccumulatorQuota { .. } => world.jobs[e.job].stages.last().map(|stage| stage.planned),
         _ => requeued,
     });
     world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
@@ -144,7 +149,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
 
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
-    world.batch.because(request.map(|(index, _)| *index));
+    world.batch.because(request.map(|(index, _)| *index).or(world.jobs.tasks_failed_at(e.job)));
     finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 

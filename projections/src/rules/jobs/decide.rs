@@ -1,6 +1,7 @@
 //! Decisions that admit jobs and finish them.
 
 use super::funding::reservation;
+use super::obstacle::too_large_task;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
 use forge_event::*;
@@ -54,6 +55,10 @@ pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 pub fn admissions(d: &mut Decider<'_>) {
     for id in core::mem::take(&mut d.world.batch.planned) {
         let Some(job) = d.world.jobs.open(id) else { continue };
+        if let Some(failure) = too_large_task(d.world, job, job.current_stage().1) {
+            fail(d, id, failure);
+            continue;
+        }
         match reservation(d.world, id) {
             Ok(amount) => fund(d, id, amount),
             Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}

@@ -64,7 +64,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
         ensure(seen.insert(id), || {
             Rejection::out_of_range(&format!("/after/{position}/job"), format!("{id} is listed more than once"))
         })?;
-        ensure(dependency.folder.is_none() || adapter.accepts_files(), || {
+        ensure(dependency.folder.is_none() || adapter.tasks().is_some_and(|tasks| tasks.accepts_files()), || {
             let detail = format!("a `{}` job has no folder for the outputs of {id}", e.kind);
             let fix = format!("omit the folder; once {id} has succeeded, a file field accepts `{id}:FILE`");
             let pointer = format!("/after/{position}/folder");

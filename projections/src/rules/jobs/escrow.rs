@@ -1,33 +1,58 @@
-//! The escrow of a job with tasks, whose cost is not known in advance.
+//! The escrow of a metered job, whose cost is not known in advance.
 //!
-//! Invariant: the escrow covers the price of the time limit for every running task. So every result can be paid for, and
-//! no limit on credits is ever exceeded.
+//! A task needs a deposit to start, which lasts until its agent first reports on it. From then on, the escrow is kept a
+//! little ahead of the time that it has run. No payment exceeds the escrow, so no limit on credits is ever exceeded.
 
+use crate::cluster::Deadline;
 use crate::jobs::Job;
-use crate::ledger::Account;
+use crate::ledger::{Account, Price};
+use crate::scheduler::Meter;
 use crate::world::World;
-use forge_event::*;
+use forge_event::{DurationMs, *};
 
-/// The escrow of one open, planned job with tasks. All amounts are in micro-credits.
+/// An agent reports on a task within this time, which its deposit therefore covers.
+pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);
+/// How far ahead of its running tasks an escrow is topped up. When credits are scarce, that shrinks to the second
+/// value.
+const ADVANCE_MS: (u128, u128) = (30_000, 1_000);
+/// Within those bounds, a top-up takes this fraction of what is left, so that all of a project's jobs run out together.
+const HEADROOM_DIVISOR: u128 = 4;
+
+/// The escrow of one open, planned and metered job. All amounts are in micro-credits.
 pub(crate) struct Escrow<'w> {
     world: &'w World,
     job: &'w Job,
-    /// The most that one attempt can cost.
-    pub per_task: u128,
+    price: Price,
+    meter: Meter,
+    /// The deposit.
+    per_task: u128,
     balance: u128,
 }
 
 impl<'w> Escrow<'w> {
-    /// Returns `None` unless the job is open, and has tasks, a plan and a price.
+    /// Returns `None` unless the job is open, and is metered, and has a plan and a price.
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
         let job = world.jobs.open(id)?;
-        let per_task = world.ledger.task_charge(job, job.tasks?.time_limit)?.0;
-        Some(Escrow { world, job, per_task, balance: world.ledger.balance(Account::JobEscrow(id)).unsigned_abs() })
+        let limit = job.time_limit(0)?;
+        let (price, meter) = (world.ledger.price_of(job)?, world.scheduler.attempts().meter(id));
+        let next = world.scheduler.work(id).and_then(|work| work.unassigned.first()).map_or(0, |run| run.next);
+        let time = if job.task_times.are_short() { job.task_times.typical() } else { UNOBSERVED_TIME_MAX };
+        let per_task = price.of_task(job.demand(next).resources().cores, time.min(limit)).0;
+        Some(Escrow {
+            world,
+            job,
+            price,
+            meter,
+            per_task,
+            balance: world.ledger.balance(Account::JobEscrow(id)).unsigned_abs(),
+        })
     }
 
     /// Returns what `count` tasks need on top of the running ones.
     fn needed_for(&self, count: u64) -> u128 {
-        self.per_task * u128::from(self.job.running_count() + count)
+        let unobserved_count = self.job.running_count().saturating_sub(self.meter.count.unsigned_abs());
+        self.price.of_core_ms(self.meter.core_ms(self.meter.read_at))
+            + self.per_task * u128::from(unobserved_count + count)
     }
 
     /// Returns what has to be added before `count` more tasks can start.
@@ -57,16 +82,16 @@ impl<'w> Escrow<'w> {
 
     /// Returns how many more tasks can start, if the escrow is raised as far as possible.
     pub fn affordable_count(&self) -> u64 {
-        let count = (self.balance + self.headroom().0).checked_div(self.per_task);
-        count.and_then(|count| u64::try_from(count).ok()).unwrap_or(u64::MAX).saturating_sub(self.job.running_count())
+        let count = (self.balance + self.headroom().0).saturating_sub(self.needed_for(0)).checked_div(self.per_task);
+        count.and_then(|count| u64::try_from(count).ok()).unwrap_or(u64::MAX)
     }
 
     /// Returns what to add for `count` more tasks, as far as the limits allow.
     ///
-    /// It is rounded up to whole tasks. Tasks that cost a fraction of their limit then live on the surplus, instead of
-    /// each needing an event to replace what it took.
+    /// It is rounded up, so that short tasks live on the surplus instead of each needing an event to replace what it
+    /// took.
     pub fn top_up(&self, count: u64) -> Credits {
-        Credits(self.shortfall(count).next_multiple_of(self.per_task.max(1)).min(self.headroom().0))
+        Credits(self.shortfall(count).next_multiple_of(self.step().max(1)).min(self.headroom().0))
     }
 
     /// Returns what to add for one more task.
@@ -82,9 +107,42 @@ impl<'w> Escrow<'w> {
         Err(Failure::Credits { project, expense: Expense::Task, cost, limit })
     }
 
-    /// Returns what the job can give back while its last tasks run: nothing until it holds twice what it needs.
+    fn step(&self) -> u128 {
+        self.per_task.max(self.price.of_core_ms(ADVANCE_MS.1))
+    }
+
+    fn price_of_running(&self, ms: u128) -> u128 {
+        self.price.of_core_ms(ms * u128::from(self.meter.running_cores.unsigned_abs()))
+    }
+
+    /// Returns when the running tasks will have used up the escrow, or `None` if they cost nothing.
+    pub fn runs_out_at(&self, now: Deadline) -> Option<Deadline> {
+        let left = self.price.core_ms_for(self.balance)?.saturating_sub(self.meter.core_ms(now));
+        let ms = left.checked_div(self.meter.running_cores.unsigned_abs().into())?;
+        Some(Deadline(now.0 + ms.min(u32::MAX.into()) as u64))
+    }
+
+    /// Returns what to add, as far as the limits allow, to pay `unpaid` and for all running tasks up to now.
+    pub fn arrears(&self, unpaid: u128) -> Credits {
+        let owed = unpaid + self.price.of_core_ms(self.meter.core_ms(self.world.cluster.deadline(self.world.at)));
+        Credits(owed.saturating_sub(self.balance).min(self.headroom().0))
+    }
+
+    /// Returns what to add for the running tasks to go on, as far as the limits allow.
+    pub fn advance(&self) -> Credits {
+        let headroom = self.headroom().0;
+        let ahead = (headroom / HEADROOM_DIVISOR)
+            .clamp(self.price_of_running(ADVANCE_MS.1), self.price_of_running(ADVANCE_MS.0));
+        Credits((self.arrears(0).0 + ahead).min(headroom))
+    }
+
+    /// Returns what the job can give back while it starts no tasks: nothing until it holds several times what it needs.
     pub fn surplus(&self) -> Option<Credits> {
-        let (kept, is_ending) = (self.needed_for(1), self.job.queued_count() == 0 && self.job.running_count() > 0);
-        (is_ending && kept > 0 && self.balance >= 2 * kept).then(|| Credits(self.balance - kept))
+        let margin = self.step() + self.price_of_running(ADVANCE_MS.0);
+        let (spare, is_idle) = (
+            self.balance.saturating_sub(self.needed_for(0)),
+            self.job.queued_count() == 0 || self.job.paused.is_some(),
+        );
+        (is_idle && spare > 4 * margin).then(|| Credits(spare - margin))
     }
 }

@@ -84,6 +84,8 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 /// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
     let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
+    // It may have been waiting for what other jobs would give back.
+    world.batch.metered.extend(world.jobs.first_unfunded(project).filter(|job| world.jobs[*job].is_starved));
     let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
     world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
 }
@@ -114,7 +116,7 @@ pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let (now, job) = (world.now(), &world.jobs[e.job]);
     let (project, is_admitted) = (job.project(), job.hold.is_some());
     world.tenants.spend(project, e.amount, now);
-    let price = match job.tasks {
+    let price = match job.metering {
         Some(_) if is_admitted => {
             world.batch.because(job.updated);
             return world.jobs.adjust_hold(e.job, e.amount.0.cast_signed());
@@ -132,7 +134,14 @@ pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let (number, stage) = job.current_stage();
     let free_bytes =
         world.tenants[project].accumulator_bytes_max().saturating_sub(world.jobs.load(project).accumulator_bytes);
-    world.aggregation.accumulators_mut().add_stage(project, (e.job, number), job.bind(number, adapters), free_bytes);
+    if job.adapter(adapters).reducer().is_some() {
+        world.aggregation.accumulators_mut().add_stage(
+            project,
+            (e.job, number),
+            job.bind(number, adapters),
+            free_bytes,
+        );
+    }
     // The first stage is queued by the `job.admitted` event that follows.
     if is_admitted {
         world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[stage.shards], stage.planned);

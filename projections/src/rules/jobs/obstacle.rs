@@ -1,6 +1,7 @@
 //! Why no agent can run a job, and what would change that.
 
 use crate::demand::{Demand, size};
+use crate::jobs::{Job, Stage};
 use crate::rejection::{Admitted, Rejection};
 use crate::remedy::Remedy;
 use crate::scheduler::{Condition, Refusal, Test};
@@ -9,7 +10,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::*;
+use forge_event::{Failure, *};
 
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;
@@ -136,4 +137,12 @@ pub(super) fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) 
     let known = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
     Obstacle::find(world, demand, known)
         .map_or(Ok(()), |Obstacle { detail, remedies, .. }| Err(Rejection::Unschedulable { detail, remedies }))
+}
+
+/// Finds a task whose row asks for more than any known agent has, and that would hold up all later ones.
+pub fn too_large_task(world: &World, job: &Job, stage: &Stage) -> Option<Failure> {
+    let mut largest = stage.needs.columns().map(|column| stage.shards.first + column.largest_task());
+    let task = largest
+        .find(|task| !job.submitted.allow_wait && !world.scheduler.workers().any_meets(&stage.demand_of(*task)))?;
+    Some(Failure::TaskTooLarge(task, stage.demand_of(task).resources()))
 }

@@ -42,6 +42,8 @@ pub fn retire_due(d: &mut Decider<'_>) {
 pub fn retired(world: &mut World, id: JobId) {
     let (job, checks) = (world.jobs.retire(id), world.verification.of_job(id));
     world.verification.remove_job(id);
+    world.scheduler.attempts_mut().forget_job(id);
+    world.tenants.blobs_mut().forget_all_uploads(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {
         world.batch.retired_changes.extend(job.tasks.map(|_| RetiredChange::RemoveJob(id)));
         return world.batch.because(deleted);

@@ -6,9 +6,8 @@ use crate::jobs::Progress;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::retirement;
 use crate::rules::scheduling::apply::end_without_result;
-use crate::rules::tasks;
 use crate::rules::verification::{recall, sampling, spot_checks, trust};
-use crate::rules::{blobs, metering, payments};
+use crate::rules::{blobs, metering, payments, tasks};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
 use crate::world::{LostRace, World};
@@ -38,12 +37,20 @@ fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, ou
 }
 
 pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
-    let task_times = metering::measure(world, e, adapters);
     let (now, count, is_spot_check) = (world.now(), e.shards.count(), e.class == Class::Recomputed);
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
-    let outcome = if is_spot_check { Outcome::AcceptedSpotCheck } else { Outcome::Accepted };
+    let finished = tasks::rows::Finished::read(world, e, adapters);
+    let outcome = match finished {
+        Some(_) => Outcome::AcceptedTasks,
+        None if is_spot_check => Outcome::AcceptedSpotCheck,
+        None => Outcome::Accepted,
+    };
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
     let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
+    match finished.as_ref().filter(|_| world.jobs[e.job].metering.is_some()) {
+        Some(finished) => metering::bill_results(world, end, &finished.outcomes),
+        None => payments::bill(world, e),
+    }
     blobs::forget_uploads(world, end);
 
     // A dishonest agent can answer instantly, so only trusted agents with checked results update the timing profile.
@@ -63,17 +70,13 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     } else {
         advance(world, e.job, Progress::Accepted { turnaround_ms }, count);
         add_evidence(world, e.job);
-        if world.jobs[e.job].tasks.is_some() {
-            tasks::attempts::accepted(world, e);
-        }
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
-        if task_times.is_none() {
+        if world.jobs[e.job].is_verifiable {
             world.verification.trust_mut().record_success(e.agent);
         }
     }
-    match task_times {
-        Some(times) => metering::bill(world, e, &times),
-        None => payments::bill(world, e),
+    if let Some(finished) = finished {
+        finished.record(world, end);
     }
 }
 
@@ -126,12 +129,10 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     for paid in results.chunk_by(|a, b| a.accrual == b.accrual) {
         if let Some(accrual) = paid[0].accrual {
             payments::hold_back(world, agent, accrual, paid.len() as u64);
-            metering::refresh(world, paid[0].lease.job);
             retirement::refresh(world, paid[0].lease.job);
         }
     }
 
-    tasks::rows::signed(world, agent, &mut results, adapters);
     results.retain(|result| world.jobs.open(result.lease.job).is_some());
     let of = |outcome| {
         let results = results.iter().filter(move |result| result.outcome == outcome);

@@ -53,13 +53,10 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
             let LeaseId { job, shard, attempt } = result.lease;
             let accrual = result.accrual.expect("a result is paid for in the batch that accepts it");
-            groups
-                .entry((job, attempt, result.outcome == Outcome::AcceptedSpotCheck))
-                .or_default()
-                .insert(shard, accrual);
+            groups.entry((job, attempt, result.outcome == Outcome::Accepted)).or_default().insert(shard, accrual);
         }
-        for ((job, attempt, is_spot_check), accruals) in groups {
-            if !is_spot_check && d.world.jobs.open(job).is_some() {
+        for ((job, attempt, is_requeued), accruals) in groups {
+            if is_requeued && d.world.jobs.open(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
                 requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
             }

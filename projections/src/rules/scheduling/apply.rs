@@ -19,7 +19,7 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let freed_by = world.scheduler.workers()[e.agent].freed_by;
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
     // A shard that keeps several slots from being used counts several times towards the fair share.
-    let weight = world.scheduler.workers()[e.agent].slots_blocked_by(job.demand(e.shards.0[0].first));
+    let weight = world.scheduler.workers()[e.agent].slots_blocked_by(&job.demand(e.shards.0[0].first));
     let mut because = |available: EventIndex| world.batch.because(available.max(freed_by));
     let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, &mut because);
     if !e.role.is_work() {
@@ -38,7 +38,9 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
     let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
     blobs::forget_uploads(world, end);
-    let is_failure = reason != RequeueReason::HandedBack && withdrawal(world, end).is_none();
+    let is_withdrawn = withdrawal(world, end).is_some();
+    tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
+    let is_failure = reason != RequeueReason::HandedBack && !reason.is_planned_stop() && !is_withdrawn;
     // An agent is not to blame for leases that are revoked because their job has finished.
     let blames_agent = is_failure && (reason != RequeueReason::Revoked || world.jobs[job].ended.is_none());
     let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
@@ -74,14 +76,22 @@ pub fn expired(world: &mut World, e: &LeaseExpired) {
 pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
-    let cause = match e.reason {
+    let (cause, reason) = match e.reason {
         RevokeReason::Raced => return lost_race(world, end),
-        RevokeReason::Cancelled => world.jobs[e.job].ended,
-        RevokeReason::Lost => world.agents[e.agent].lost.map(|lost| lost.index),
-        RevokeReason::Disallowed => withdrawal(world, end),
+        RevokeReason::Cancelled => (
+            world.jobs[e.job].ended.or_else(|| tasks::cancel::request_for(world, e.job, e.shards.0[0].first)),
+            RequeueReason::Cancelled,
+        ),
+        RevokeReason::Unfunded => (Some(world.jobs[e.job].updated), RequeueReason::Unfunded),
+        RevokeReason::Lost => (world.agents[e.agent].lost.map(|lost| lost.index), RequeueReason::Revoked),
+        RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Revoked),
     };
-    world.batch.because(cause.expect("the job has finished, the agent was lost or consent was withdrawn"));
-    end_without_result(world, end, RequeueReason::Revoked, None);
+    world.batch.because(cause.expect("every revocation has a cause"));
+    // Otherwise a client could avoid paying by withdrawing its consent.
+    if e.reason != RevokeReason::Lost {
+        metering::bill_stopped(world, end);
+    }
+    end_without_result(world, end, reason, None);
 }
 
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
@@ -107,7 +117,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
     let reason = match e.code.as_str() {
         ShardReportedFailed::DISK_FULL => RequeueReason::DiskFull,
-        ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].tasks.is_some() => RequeueReason::HandedBack,
+        ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].metering.is_some() => RequeueReason::HandedBack,
         _ => RequeueReason::Failed,
     };
     let end =
@@ -121,7 +131,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     let agent = if e.reason == RequeueReason::Voided {
         results::apply::void(world, e)
-    } else if e.reason.follows_failed_task() {
+    } else if e.reason.follows_result() {
         tasks::rows::withdraw(world, e)
     } else {
         let at = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);

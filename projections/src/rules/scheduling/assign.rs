@@ -13,6 +13,7 @@ use crate::scheduler::{Retry, Terms, UnassignedRun};
 use crate::world::World;
 use alloc::collections::{BTreeSet, BinaryHeap};
 use alloc::vec::Vec;
+use core::cell::Cell;
 use core::cmp::Reverse;
 use forge_event::*;
 
@@ -20,6 +21,10 @@ use forge_event::*;
 const RETRIES_SEEN_MAX: usize = 4096;
 /// One batch considers this many of the oldest stragglers, and as many others.
 const STRAGGLERS_SEEN_MAX: usize = 512;
+/// Maximum number of agents that a search passes over because they leave too soon.
+const LEAVERS_SEEN_MAX: u32 = 256;
+/// Maximum number of batches in one event, which lists each of them.
+const BATCHES_MAX: u64 = 256;
 
 /// Withholds agents for the new shards at the head of the line that do not fit, and returns those agents.
 ///
@@ -29,8 +34,8 @@ pub fn withhold_for_new(d: &mut Decider<'_>) -> BTreeSet<AgentId> {
     let mut line = line_of(world, (0..world.scheduler.shape_count()).filter(|_| world.scheduler.workers().any_ready()));
     while let Some(Reverse((.., job))) = line.pop() {
         let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
-        let demand = world.jobs[job].demand(unassigned[0].next);
-        if place(d, job, demand, |_| true).is_some() {
+        let demand = &*world.jobs[job].demand(unassigned[0].next);
+        if place(d, (job, unassigned[0].next), demand, |_| true).is_some() {
             break;
         }
         let waiting = unassigned.iter().map(UnassignedRun::count).sum();
@@ -54,13 +59,25 @@ pub fn assign_work(d: &mut Decider<'_>, withheld_for_new: &BTreeSet<AgentId>) {
 
 /// Leases shards to an agent.
 pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
+    assign_batches(d, job, agent, (shards, 1), attempt, role);
+}
+
+/// Leases batches of one size to an agent, given the first shard of each.
+fn assign_batches(
+    d: &mut Decider<'_>,
+    job: JobId,
+    agent: AgentId,
+    (shards, batch_size): (Runs, u32),
+    attempt: AttemptNumber,
+    role: Role,
+) {
     // Only one attempt at a shard is paid, so a speculative one needs no credits of its own.
     if role == Role::Work {
         reserve_for(d, job, shards.count());
     }
     let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term());
     let epoch = d.world.agents[agent].epoch;
-    d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline });
+    d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
 }
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
@@ -82,11 +99,37 @@ pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand:
 }
 
 /// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
-fn place(d: &Decider<'_>, id: JobId, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Option<(AgentId, u64)> {
+///
+/// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
+/// take.
+fn place(
+    d: &Decider<'_>,
+    (id, shard): (JobId, ShardIndex),
+    demand: &Demand,
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Option<(AgentId, u64)> {
     let world = &*d.world;
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent);
-    let agent = world.scheduler.best_agent((id, &world.jobs[id]), demand, is_usable)?;
+    let (job, passed_over) = (&world.jobs[id], Cell::new(0));
+    let stays_for =
+        |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.at.after(time) <= at);
+    let best_staying = |time| {
+        world.scheduler.best_agent((id, job), demand, |agent| {
+            is_usable(agent)
+                && (stays_for(agent, time) || passed_over.replace(passed_over.get() + 1) > LEAVERS_SEEN_MAX)
+        })
+    };
+    let best = world.scheduler.best_agent((id, job), demand, is_usable)?;
+    let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
+        Some(limit) => best_staying(limit).or_else(|| best_staying(job.task_times.typical())).unwrap_or(best),
+        None => best,
+    };
     Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
+}
+
+/// Returns how many more leases a job's credits and its limit of concurrency allow.
+pub fn startable_count(world: &World, id: JobId) -> u64 {
+    affordable_count(world, id).min(world.jobs[id].concurrency_room().unwrap_or(u64::MAX))
 }
 
 /// Returns each agent's part if `count` shards are spread evenly over the agents that have room.
@@ -102,7 +145,7 @@ fn assign_retries(d: &mut Decider<'_>) {
     {
         let world = &*d.world;
         // An earlier assignment of this batch may have taken the job's last credits.
-        let affordable @ 1.. = affordable_count(world, job) else { continue };
+        let affordable @ 1.. = startable_count(world, job) else { continue };
         let work = world.scheduler.work(job).expect("a ready retry belongs to an open job");
         let retry = work.retry(shard).expect("the backoff queue lists only retries");
         let demand = work.demand(&world.jobs[job], shard);
@@ -111,6 +154,7 @@ fn assign_retries(d: &mut Decider<'_>) {
             (at, of) == (ready_at, job)
                 && work.retry(other).is_some_and(|other| other.has_history_of(retry))
                 && work.demand(&world.jobs[job], other) == demand
+                && world.jobs[job].time_limit(other) == world.jobs[job].time_limit(shard)
         };
         let is_witness = |id| !retry.is_suspect() || crashes::is_witness(world, (job, shard), retry, id);
         // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
@@ -123,7 +167,7 @@ fn assign_retries(d: &mut Decider<'_>) {
             && candidates(world, job, shard).any(|id| !is_staller(id) && is_witness(id));
         let is_suitable = |id| is_witness(id) && !(has_alternative && is_staller(id));
         let is_avoided = |id| world.at < retry.avoids_until() && retry.avoid.contains(&id);
-        let Some((agent, room)) = place(d, job, &demand, |id| !is_avoided(id) && is_suitable(id)) else {
+        let Some((agent, room)) = place(d, (job, shard), &demand, |id| !is_avoided(id) && is_suitable(id)) else {
             let count = 1 + core::iter::from_fn(|| ready.next_if(is_alike)).count() as u64;
             workers.withhold(&mut d.withheld, &demand, count, |id| !is_avoided(id) && is_suitable(id));
             continue;
@@ -152,19 +196,30 @@ fn assign_new(d: &mut Decider<'_>) {
         let world = &*d.world;
         let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
         let (first, waiting) = (unassigned[0].next, unassigned.iter().map(UnassignedRun::count).sum());
-        let demand = world.jobs[job].demand(first);
-        let Some((agent, room)) = place(d, job, demand, |_| true) else {
+        let stage = world.jobs[job].stage_of(first).expect("queued shards are planned");
+        let demand = &*stage.demand_of(first);
+        let Some((agent, room)) = place(d, (job, first), demand, |_| true) else {
             unplaceable.insert(shape);
             world.scheduler.workers().withhold(&mut d.withheld, demand, waiting, |_| true);
             continue;
         };
         let share = even_share(world, demand, waiting);
-        let count = share.min(room).min(unassigned[0].count()).min(d.assignable).min(startable_shards(world, project));
+        let alike = share.min(unassigned[0].count()).min(stage.needs.alike_count(stage.local(first)));
+        let per_core = share.div_ceil(world.scheduler.workers()[agent].capacity.cores.into());
+        let size = alike.min(per_core).min(world.jobs[job].batch_size().into()) as u32;
+        let count = (alike / u64::from(size))
+            .min(if size > 1 { room.min(BATCHES_MAX) } else { room })
+            .min(d.assignable)
+            .min(startable_shards(world, project));
         // A job is queued only while its escrow covers at least one more task.
-        let count = count.min(affordable_count(world, job));
+        let count = count.min(startable_count(world, job));
         let attempt = world.verification.recalls().attempt_offset(job, first) + 1;
         d.assignable -= count;
-        assign(d, job, agent, Runs::span(first, first + (count - 1) as u32), attempt, Role::Work);
+        let shards = match size {
+            1 => Runs::span(first, first + (count - 1) as u32),
+            _ => Runs::ascending((0..count as u32).map(|at| first + at * size)),
+        };
+        assign_batches(d, job, agent, (shards, size), attempt, Role::Work);
         line = line_of(d.world, (0..shape_count).filter(|shape| !unplaceable.contains(shape)));
     }
 }
@@ -196,6 +251,9 @@ struct Stragglers {
 fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
     let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
     let (job, speculation) = (grant.job, world.scheduler.speculation());
+    if world.jobs[job].concurrency_room().is_some() {
+        return Vec::new();
+    }
     let is_slow = world.scheduler.workers()[holder].has_been_slow();
     let mut groups: Vec<Stragglers> = Vec::new();
     for shard in grant.shards.iter() {
@@ -203,7 +261,10 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
         let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
         let has_room = !speculation.has_newer(job, shard, grant.attempt) && speculation.has_room(job, shard);
-        let needs_more = world.scheduler.work(job).is_some_and(|work| work.task_history(shard).memory_bytes.is_some());
+        let needs_more = world
+            .scheduler
+            .work(job)
+            .is_some_and(|work| work.task_history(shard).memory_bytes.is_some() || work.batch_of(shard).count() > 1);
         if is_progressing || !has_room || needs_more || retry.is_some_and(Retry::is_suspect) {
             continue;
         }
@@ -224,13 +285,14 @@ fn assign_speculative(d: &mut Decider<'_>) {
     for (assigned, holder) in d.world.scheduler.speculation().stragglers(now, STRAGGLERS_SEEN_MAX, d.world.batch.seed())
     {
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
-            let demand = d.world.jobs[job].stage_of(shards[0]).expect("leased shards are planned").demand.clone();
+            let demand = d.world.jobs[job].demand(shards[0]).into_owned();
             let Some(attempt) = last_attempt.checked_add(1).filter(|_| !unplaceable.contains(&demand)) else {
                 continue;
             };
             let mut rest = &shards[..];
             // An earlier speculative attempt may have starved the job, whose grants are then no longer watched.
-            while !rest.is_empty() && !d.world.jobs[job].is_starved && d.may_assign() {
+            while !rest.is_empty() && d.world.scheduler.work(job).is_some_and(|work| !work.is_paused) && d.may_assign()
+            {
                 let world = &*d.world;
                 // A dishonest agent responds instantly, and would win every race for a shard just taken away from it.
                 let is_eligible = |id| {
@@ -238,8 +300,8 @@ fn assign_speculative(d: &mut Decider<'_>) {
                         && !world.scheduler.workers()[id].has_been_slow()
                         && !world.verification.trust()[id].is_suspect()
                 };
-                let Some((agent, room)) = place(d, job, &demand, is_eligible) else {
-                    unplaceable.extend(place(d, job, &demand, |_| true).is_none().then_some(demand));
+                let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {
+                    unplaceable.extend(place(d, (job, rest[0]), &demand, |_| true).is_none().then_some(demand));
                     break;
                 };
                 let (portion, later) = rest.split_at(even_share(world, &demand, rest.len() as u64).min(room) as usize);

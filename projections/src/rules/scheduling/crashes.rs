@@ -14,7 +14,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     let (agent, index) = (e.agent, world.batch.index);
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
         let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
-        let is_live = world.scheduler.leases().holds(agent, lease);
+        let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.open(job).is_some();
         let was_revoked = retry.is_some_and(|retry| retry.lost.contains(&(agent, attempt)));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
         let is_guilty =

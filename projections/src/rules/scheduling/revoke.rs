@@ -2,6 +2,7 @@
 
 use super::retry::requeue_ended_leases;
 use crate::rules::decide::Decider;
+use crate::rules::{metering, payments};
 use crate::scheduler::Grant;
 use crate::world::World;
 use alloc::collections::BTreeMap;
@@ -55,6 +56,14 @@ pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
     });
 }
 
+/// Stops one attempt at a task of an open job, pays for the time that it has run, and requeues the task.
+pub fn stop(d: &mut Decider<'_>, agent: AgentId, LeaseId { job, shard, attempt }: LeaseId, reason: RevokeReason) {
+    d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
+    metering::cover_unpaid(d);
+    payments::pay(d, Some(job));
+    requeue_ended_leases(d);
+}
+
 /// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
 fn group<'w>(
     grants: impl Iterator<Item = (AgentId, &'w Grant)>,
@@ -87,6 +96,9 @@ fn end_leases(d: &mut Decider<'_>, next: impl Fn(&World, &mut u64) -> Option<Gro
             match reason {
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
                 None => d.emit(LeaseExpired { job, agent, shards, attempt }),
+            }
+            if d.world.jobs[job].ended.is_some() && d.world.jobs[job].metering.is_some() {
+                payments::release_escrow(d, job);
             }
             requeue_ended_leases(d);
         }

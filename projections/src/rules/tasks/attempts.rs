@@ -13,7 +13,7 @@ use crate::rules::scheduling::retry::{
     is_widely_tried, would_recur,
 };
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
-use crate::world::{RetiredChange, RowOutcome, World};
+use crate::world::{RowOutcome, World};
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -58,7 +58,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     d.emit(ShardAbandoned { job: id, agent, shards, cause: cause.clone() });
     if cannot_start(d.world, id) {
         let job = &d.world.jobs[id];
-        let unfinished = job.shard_count - job.failed_task_count;
+        let unfinished = job.shard_count - job.folded_count;
         fail(d, id, Failure::TasksNotStarted { tried: FIRST_TASK_COUNT, unfinished, last: cause });
     }
 }
@@ -71,6 +71,8 @@ fn cannot_start(world: &World, id: JobId) -> bool {
     job.tasks.is_some_and(|tasks| tasks.max_failures.is_none())
         && job.task_times.is_empty()
         && job.succeeded_task_count == 0
+        && job.cancelled_task_count == 0
+        && !job.accepts_tasks
         && !job.is_complete()
         && (0..FIRST_TASK_COUNT).all(|task| work.is_accepted(task))
 }
@@ -112,6 +114,9 @@ pub fn readmit_due(d: &mut Decider<'_>) {
 
 /// Applies what is specific to tasks once they have been requeued after an attempt by `agent`.
 pub fn requeued(world: &mut World, e: &ShardRequeued, agent: AgentId) {
+    e.shards
+        .iter()
+        .for_each(|task| world.scheduler.shorten_batch((e.job, &world.jobs[e.job]), task, 1, world.batch.index));
     if is_agents_failure(e.reason) {
         world.scheduler.count_task_failure(e.job, agent);
     }
@@ -121,24 +126,16 @@ pub fn requeued(world: &mut World, e: &ShardRequeued, agent: AgentId) {
     world.scheduler.limit_requeued_tasks(e.job);
 }
 
-/// Applies what is specific to tasks once their results have been accepted.
-pub fn accepted(world: &mut World, e: &ResultAccepted) {
-    world.scheduler.count_task_result(e.job, e.agent);
-    world.scheduler.limit_requeued_tasks(e.job);
-}
-
 pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
-    let mut finished = Vec::new();
+    advance(world, e.job, Progress::Settled { were_started: true }, e.shards.count());
     for shard in e.shards.iter() {
         let retry = world.scheduler.work(e.job).and_then(|work| work.retry(shard));
         let attempt = retry.expect("an abandoned task has been requeued").attempt;
         let outcome = RowOutcome::Abandoned(e.cause.clone());
-        finished.push(rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, false, outcome));
+        rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, 1, false, outcome);
     }
-    world.batch.retired_changes.push(RetiredChange::AddRows(finished.into()));
     world.scheduler.skip(e.job, &e.shards, |requeued| world.batch.because(requeued));
     world.scheduler.limit_requeued_tasks(e.job);
-    advance(world, e.job, Progress::Skipped, e.shards.count());
 }
 
 pub fn excluded(world: &mut World, e: &AgentExcluded) {

@@ -1,8 +1,13 @@
-//! Tasks: shards that run the client's own program. See [`TaskPolicy`](crate::adapter::TaskPolicy).
+//! Tasks: shards that run the client's own program. See [`TaskAdapter`](crate::adapter::TaskAdapter).
 //!
-//! A task fails alone, in one of two ways. Either its program fails, which is an ordinary result, or no attempt produces
-//! a result, and the task is abandoned. Every task that ends gets a row, and a job with a failed row fails in the end.
+//! A task is what the client submitted, a row or a call, and it is the unit of outcome, retry and cancellation. It ends
+//! in one of three ways: its program has a result, it is abandoned because no attempt produces one, or it is cancelled.
+//! It then gets its row, which is final.
 
+pub(super) mod additions;
 pub(super) mod attempts;
+pub(super) mod cancel;
+pub(super) mod interruptions;
+pub(super) mod phases;
 pub(super) mod reuse;
 pub(super) mod rows;

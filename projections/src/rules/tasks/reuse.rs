@@ -11,7 +11,7 @@ use forge_event::*;
 pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let Some(Reuse { job: id, ref pending, as_of }) = e.reuses else { return Ok(()) };
     let is_valid = pending.is_canonical() && pending.0.len() <= Reuse::runs_max(e.spec.len());
-    ensure(is_valid && adapter.policy(&e.spec).tasks.is_some(), || {
+    ensure(is_valid && adapter.tasks().is_some(), || {
         Rejection::internal("only a job with tasks can reuse another, with a bounded set of pending tasks")
     })?;
     let missing = || Rejection::not_found(format!("job {id}"));
@@ -23,7 +23,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
         });
     };
     ensure(earlier.project() == e.project && !world.batch.deleted.contains_key(&id), missing)?;
-    ensure(world.jobs.is_settled(id), || reject(format!("{id} may still get results; try again in a minute")))
+    ensure(earlier.ended.is_some(), || reject(format!("{id} has not finished")))
 }
 
 pub fn submitted(world: &mut World, id: JobId, e: &JobSubmitted) {

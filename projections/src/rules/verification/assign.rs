@@ -80,7 +80,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
                 *pending.counts.entry(agent).or_default() += 1;
                 // Only the state records reservations, and the next search has to see this one.
-                if d.world.scheduler.workers()[agent].reservation_for(d.world.jobs[job].demand(shard))
+                if d.world.scheduler.workers()[agent].reservation_for(&d.world.jobs[job].demand(shard))
                     != Resources::NONE
                 {
                     pending.flush(d);
@@ -108,7 +108,7 @@ impl<'w> Eligibility<'w> {
     /// agent reports none. Builds are ignored otherwise, or an agent could evade all checks by inventing one.
     pub fn of(world: &'w World, check: &'w SpotCheck) -> Option<Self> {
         let job = &world.jobs[check.result.lease.job];
-        let mut demand = Cow::Borrowed(job.demand(check.result.lease.shard));
+        let mut demand = job.demand(check.result.lease.shard);
         if !job.is_reproducible {
             let mut builds = world.agents[check.result.agent].builds_for(&job.submitted.requirements).peekable();
             builds.peek()?;

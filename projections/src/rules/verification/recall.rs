@@ -7,7 +7,8 @@ use crate::collections::ShardSet;
 use crate::jobs::{BoundStage, JobState, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::{add_evidence, advance};
-use crate::rules::jobs::{decide::fail, funding};
+use crate::rules::jobs::decide::fail;
+use crate::rules::jobs::funding;
 use crate::rules::payments::refund_discarded_stages;
 use crate::rules::scheduling::retry::LAST_ATTEMPT;
 use crate::world::World;
@@ -26,11 +27,11 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 }
 
 /// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
-/// requeue their shards. Does nothing once the job has a result, or if it has tasks, which must not run twice on purpose.
+/// requeue their shards. Does nothing once the job has a result, or if its results cannot be verified.
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
-    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.tasks.is_none());
+    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable);
     let Some(job) = job else { return };
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {

@@ -120,7 +120,7 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
             && agent.builds_for(&world.jobs[*job].submitted.requirements).next().is_some();
     // A quarantined anchor could no longer settle disputes.
     let is_exempt =
-        world.jobs[*job].tasks.is_some() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+        !world.jobs[*job].is_verifiable || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
     if !matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed) && !has_other_build && !is_exempt {
         let probe_after = world.verification.setting(QuarantinedAfter);
         world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);

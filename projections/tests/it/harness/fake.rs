@@ -4,8 +4,9 @@ use core::ops::Range;
 use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, ExecutionPolicy, Fault, JobProgress, Plan, PlanHints,
-    Reproducibility, ShardCosts, SpecFault, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering, Plan,
+    PlanHints, Reducer, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskOutcome, TaskPolicy, TaskVerdict,
+    UploadLimit,
 };
 
 #[derive(Debug)]
@@ -32,9 +33,18 @@ pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
     format!("{{\"shards\":{shards}{}}}", options.concat()).into_bytes()
 }
 
+pub const VERDICTS: [TaskVerdict; 6] = [
+    TaskVerdict::Succeeded,
+    TaskVerdict::Failed,
+    TaskVerdict::OutOfMemory,
+    TaskVerdict::Refused,
+    TaskVerdict::Preempted,
+    TaskVerdict::Checkpointed(Digest([0; 32])),
+];
+
 /// Returns the result of a task that claims to have run for `ms`.
 pub fn task_result(verdict: TaskVerdict, ms: u32) -> Vec<u8> {
-    [&[verdict as u8][..], &ms.to_le_bytes()].concat()
+    [&[VERDICTS.iter().position(|known| *known == verdict).unwrap() as u8][..], &ms.to_le_bytes()].concat()
 }
 
 /// Returns a result that passes validation.
@@ -88,28 +98,34 @@ impl Adapter for Fake {
         self.version
     }
 
-    fn task_outcome(&self, result: &[u8]) -> TaskOutcome {
-        let verdicts = [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::OutOfMemory];
-        match *result {
-            [verdict, a, b, c, d] => TaskOutcome {
-                verdict: verdicts[usize::from(verdict)],
-                duration: DurationMs(u32::from_le_bytes([a, b, c, d]).into()),
-            },
-            _ => TaskOutcome { verdict: TaskVerdict::Succeeded, duration: DurationMs(1000) },
-        }
+    fn reducer(&self) -> Option<&dyn Reducer> {
+        (self.version != TASKS.version).then_some(self)
+    }
+
+    fn tasks(&self) -> Option<&dyn TaskAdapter> {
+        (self.version == TASKS.version).then_some(self)
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         if self.version == TASKS.version {
             let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
             let tasks = TaskPolicy {
-                time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
                 retries: spec["retries"].as_u64().unwrap_or(0) as u16,
                 max_failures: spec["max_failures"].as_u64(),
                 max_memory_bytes: spec["max_mem_gib"].as_u64().map(|gib| gib << 30),
-                network: spec["network"] == 1,
+                batch_size_max: 1,
             };
-            return ExecutionPolicy::of_tasks(tasks, spec["deterministic"] == 1);
+            return ExecutionPolicy {
+                reproducibility: Reproducibility::Never,
+                allows_speculation: spec["deterministic"] == 1,
+                software: Vec::new(),
+                consent: Some(Consent { network: spec["network"] == 1 }),
+                metering: Some(Metering {
+                    time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
+                    grace_period: DurationMs(0),
+                }),
+                tasks: Some(tasks),
+            };
         }
         let is_video = self.version == VIDEOS.version;
         let reproducibility = if is_video { Reproducibility::SameBuild } else { Reproducibility::BitExact };
@@ -178,11 +194,6 @@ impl Adapter for Fake {
         }
     }
 
-    fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {
-        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
-        spec["accumulator_mib"].as_u64().map_or(40, |mib| mib << 20)
-    }
-
     fn is_permanent(&self, code: &str) -> bool {
         code == "bad-input"
     }
@@ -191,6 +202,35 @@ impl Adapter for Fake {
         Vec::new()
     }
 
+    fn shard_uploads(&self, _: &[u8], _: &[u8], _: ShardIndex) -> UploadLimit {
+        UploadLimit { bytes: 100, blobs: 2 }
+    }
+
+    fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {
+        let fits = match (result, cells_of(spec, plan)) {
+            ([0..=0x7f] | [0..=5, _, _, _, _], None) => true,
+            ([0..=0x7f, cells], Some(all)) => u64::from(*cells) == all,
+            _ => false,
+        };
+        u32::from(!fits)
+    }
+}
+
+impl TaskAdapter for Fake {
+    fn outcomes(&self, result: &std::sync::Arc<[u8]>) -> Vec<TaskOutcome> {
+        let (verdict, ms) = match **result {
+            [verdict, a, b, c, d] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),
+            _ => (TaskVerdict::Succeeded, 1000),
+        };
+        vec![TaskOutcome { count: 1, verdict, duration: DurationMs(ms.into()), result: result.clone() }]
+    }
+
+    fn document(&self, task_count: u64) -> Vec<u8> {
+        serde_json::json!({"kind": "fake", "count": task_count}).to_string().into_bytes()
+    }
+}
+
+impl Reducer for Fake {
     fn resumable_cells(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Option<u64> {
         cells_of(spec, plan)
     }
@@ -199,17 +239,9 @@ impl Adapter for Fake {
         vec![plan[0], (cells.end - cells.start) as u8]
     }
 
-    fn shard_uploads(&self, _: &[u8], _: &[u8], _: ShardIndex) -> UploadLimit {
-        UploadLimit { bytes: 100, blobs: 2 }
-    }
-
-    fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {
-        let fits = match (result, cells_of(spec, plan)) {
-            ([0..=0x7f] | [0..=2, _, _, _, _], None) => true,
-            ([0..=0x7f, cells], Some(all)) => u64::from(*cells) == all,
-            _ => false,
-        };
-        u32::from(!fits)
+    fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        spec["accumulator_mib"].as_u64().map_or(40, |mib| mib << 20)
     }
 
     fn new_accumulator(&self, _: &[u8], _: &[u8]) -> Box<dyn Accumulator> {

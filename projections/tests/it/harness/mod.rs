@@ -10,7 +10,9 @@ use books::Books;
 use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
-use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{
+    Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints, Reducer, TaskAdapter,
+};
 use forge_projections::export::{EventPlace, Exported, render};
 use forge_projections::{RecordedBatch, Rejection, World};
 
@@ -236,7 +238,7 @@ impl Hub {
 
     pub fn joined(&self, agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities) -> Fact {
         let epoch = self.leader.agents.get(agent).map_or(0, |a| a.epoch) + 1;
-        AgentJoined { agent, node, epoch, slots, capabilities, crashed: Vec::new() }.into()
+        AgentJoined { agent, node, epoch, slots, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
     }
 
     /// Returns the position of an agent's last result.
@@ -293,8 +295,12 @@ impl Hub {
             EffectId::Check { .. } => unreachable!("result checks are never due"),
             EffectId::Reduce { job: id, version } => {
                 let last = job.stages.len() as u16 - 1;
-                let document =
-                    self.accumulator(id, last).finish().expect("the fake accumulator always produces a document");
+                let document = match job.tasks {
+                    Some(_) => fake::TASKS.document(job.shard_count),
+                    None => {
+                        self.accumulator(id, last).finish().expect("the fake accumulator always produces a document")
+                    }
+                };
                 let (digest, bytes) = (Digest::of(&document), document.len() as u64);
                 JobReduced { job: id, version, try_number, digest, bytes, document: Some(document), summary: None }
                     .into()

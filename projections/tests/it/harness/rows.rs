@@ -28,8 +28,10 @@ impl Rows {
     pub fn record(&mut self, world: &World) {
         for change in world.retired_changes() {
             match change {
-                RetiredChange::AddBlob(_) => {}
-                RetiredChange::AddRows(rows) => rows.iter().for_each(|row| self.add(row)),
+                RetiredChange::AddBlob(_) | RetiredChange::RemoveBlob(..) | RetiredChange::AddAttempt(_) => {}
+                RetiredChange::AddRows(rows) => {
+                    rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
+                }
                 RetiredChange::ReuseRows { job, from } => {
                     let rows = self.of(*from).filter(|row| row.has_succeeded).map(|row| (row.task, row.clone()));
                     self.tables.insert(*job, rows.collect());
@@ -41,7 +43,11 @@ impl Rows {
         for (id, job) in world.jobs.iter().filter(|(_, job)| job.tasks.is_some() && job.shard_count > 0) {
             let count = |has_succeeded| self.of(id).filter(|row| row.has_succeeded == has_succeeded).count() as u64;
             let (succeeded, failed) = (count(true), count(false));
-            assert_eq!((job.succeeded_task_count, job.failed_task_count), (succeeded, failed), "rows of {id}");
+            assert_eq!(
+                (job.succeeded_task_count, job.failed_task_count + job.cancelled_task_count),
+                (succeeded, failed),
+                "rows of {id}"
+            );
             assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
             assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
             assert!(job.ended.is_some() || failed == 0 || !job.is_complete(), "{id} should have failed");
@@ -49,7 +55,7 @@ impl Rows {
     }
 
     fn add(&mut self, row: &TaskRow) {
-        assert_eq!(row.sequence, self.last_sequence + 1, "rows should be numbered in order");
+        assert!(row.sequence > self.last_sequence, "rows should be numbered in order");
         self.last_sequence = row.sequence;
         let earlier = self.tables.entry(row.job).or_default().insert(row.task, row.clone());
         assert_eq!(earlier, None, "a task should get only one row");

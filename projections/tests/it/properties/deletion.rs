@@ -44,7 +44,7 @@ pub fn check_every_job_is_in_one_place(hub: &Hub) {
                     assert!(projection.insert(record.id), "{} retired twice", record.id);
                 }
                 RetiredChange::RemoveJob(job) => drop(projection.remove(job)),
-                RetiredChange::AddRows(_) | RetiredChange::AddBlob(_) | RetiredChange::ReuseRows { .. } => {}
+                _ => {}
             }
         }
         for (job, is_deleted) in &is_deleted {

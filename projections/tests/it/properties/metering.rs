@@ -4,9 +4,8 @@ use crate::harness::{Hub, fake};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::ledger::{Account, Price};
+use forge_projections::ledger::Account;
 use forge_projections::scheduler::Refusal;
-use std::collections::BTreeSet;
 
 /// Returns the consent of an owner who allows every project of the harness.
 pub fn all_projects() -> CommandConsent {
@@ -17,25 +16,17 @@ pub fn consent(hub: &Hub, project: ProjectId, provider: ProviderId, is_allowed: 
     hub.api_fact(ProjectConsentSet { project, provider, is_allowed })
 }
 
-/// Checks that every running task has the consent of both sides, and could be paid for if it used its whole time limit.
+/// Checks that every running task has the consent of both sides, and that no job holds more than its limit.
 pub fn check(world: &World) {
     for (id, job) in world.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
-        let (Some(tasks), Some(hold)) = (job.tasks, job.hold) else { continue };
+        let (Some(_), Some(hold)) = (job.tasks, job.hold) else { continue };
         let grants = || world.scheduler.leases().of_job(id);
         for (agent, grant) in grants() {
-            let refusal = world.scheduler.workers().refusal(agent, job.demand(0));
+            let refusal = world.scheduler.workers().refusal(agent, &job.demand(0));
             assert!(matches!(refusal, None | Some(Refusal::Quarantine)), "{agent} holds {grant:?} despite {refusal:?}");
             assert!(grant.role.is_work(), "a task is being checked: {grant:?}");
         }
-        let running: BTreeSet<ShardIndex> = grants().flat_map(|(_, grant)| grant.shards.iter()).collect();
         let escrow = world.ledger.balance(Account::JobEscrow(id)).unsigned_abs();
-        // A job keeps the prices of its submission, and only the latest ones are public.
-        if let Some(table) = world.ledger.prices().filter(|table| table.version == job.prices) {
-            let Price(rate) = Price::of(table, &job.submitted.kind).unwrap();
-            let each = u128::from(tasks.time_limit.0) * u128::from(rate.num) / u128::from(rate.den) / 1000;
-            let needed = running.len() as u128 * each;
-            assert!(escrow >= needed, "{id} has {escrow} in escrow for tasks that may cost {needed}");
-        }
         assert_eq!(hold.amount.0, job.charged + escrow, "the hold of {id}");
         assert!(job.submitted.limits.max_credits().is_none_or(|max| hold.amount <= max), "{id} exceeds its limit");
     }
@@ -57,7 +48,7 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
     let ms = |task: ShardIndex| 1 + task % 7;
     let (mut batches, mut accruals, mut adjustments) = (0, 0, 0);
     while let leases @ [_, ..] = &hub.leases(agent)[..] {
-        hub.now = hub.now.after(DurationMs(10));
+        hub.now = hub.now.after(DurationMs(leases.iter().map(|lease| u64::from(ms(lease.shard))).sum()));
         let results = (hub.position(agent) + 1..).zip(leases).map(|(position, lease)| {
             let result = fake::task_result(TaskVerdict::Succeeded, ms(lease.shard));
             hub.received_at(position, agent, job, 1, Runs::one(lease.shard), result)

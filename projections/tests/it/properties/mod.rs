@@ -17,7 +17,7 @@ use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
 use forge_event::*;
-use forge_projections::adapter::Adapter;
+use forge_projections::adapter::Reducer;
 use forge_projections::explain::Explainer;
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};

@@ -4,7 +4,7 @@ use super::{Action, Driver, actions};
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS, CELLS};
 use forge_event::*;
-use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints, Reducer};
 
 use proptest::prelude::*;
 
@@ -285,7 +285,16 @@ fn job_fails_before_the_attempt_number_overflows() {
     // Jump to the attempt number that tens of thousands of recalls would have reached.
     let (attempt, deadline) = (AttemptNumber::MAX, hub.now.after(DurationMs(1_000)));
     let joined = hub.joined(agent, NodeId(1), 1, Hub::capabilities()).event;
-    let assigned = ShardAssigned { job, agent, epoch: 1, shards: Runs::one(0), attempt, role: Role::Work, deadline };
+    let assigned = ShardAssigned {
+        job,
+        agent,
+        epoch: 1,
+        shards: Runs::one(0),
+        attempt,
+        role: Role::Work,
+        deadline,
+        batch_size: 1,
+    };
     for world in [&mut hub.leader, &mut hub.follower] {
         world.apply(None, &joined, &ADAPTERS);
         world.apply(None, &assigned.clone().into(), &ADAPTERS);

@@ -22,7 +22,7 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
 
 /// Returns a task's result, which has any verdict.
 pub fn result(byte: u8) -> Vec<u8> {
-    let verdicts = [TaskVerdict::Succeeded, TaskVerdict::Failed, TaskVerdict::Succeeded, TaskVerdict::OutOfMemory];
+    let verdicts = [&[TaskVerdict::Succeeded; 2][..], &fake::VERDICTS].concat();
     fake::task_result(verdicts[usize::from(byte / 8) % verdicts.len()], u32::from(byte) * 10)
 }
 

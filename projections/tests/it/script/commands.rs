@@ -95,6 +95,22 @@ impl Runner {
                 let (project, provider) = (self.projects[project], self.providers[provider]);
                 self.hub.api_fact(ProjectConsentSet { project, provider, is_allowed: verb == "allows" })
             }
+            ["cancel", "tasks", what] => {
+                self.hub.api_fact(TasksCancelRequested { job: self.jobs[shards(what).0], tasks: shards(what).1 })
+            }
+            ["add", count, "tasks", "to", job] => {
+                let (job, count) = (self.jobs[job], count.parse().unwrap());
+                self.hub.api_fact(TasksAdded {
+                    job,
+                    spec: self.hub.leader.jobs[job].submitted.spec.clone(),
+                    inputs: Vec::new(),
+                    count,
+                    plan_body: vec![7],
+                })
+            }
+            ["close", job] => {
+                self.hub.api_fact(JobChanged { job: self.jobs[job], changes: vec![JobChange::Closed], reason: None })
+            }
             ["cancel", job] => {
                 self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
             }
@@ -199,6 +215,7 @@ impl Runner {
                 let bytes = match () {
                     () if command.has("bad") => fake::bad(),
                     () if command.has("failed") => fake::task_result(TaskVerdict::Failed, ms.unwrap_or(1000)),
+                    () if command.has("preempted") => fake::task_result(TaskVerdict::Preempted, ms.unwrap_or(1000)),
                     () if command.has("oom") => fake::task_result(TaskVerdict::OutOfMemory, ms.unwrap_or(1000)),
                     () => ms.map_or(fake::good(byte), |ms| fake::task_result(TaskVerdict::Succeeded, ms)),
                 };
@@ -208,6 +225,18 @@ impl Runner {
                     e.position += command.number("position", 0);
                 }
                 fact
+            }
+            ["is", phase, what] => {
+                let (phase, ran) = (
+                    Phase::ALL.into_iter().find(|known| known.name() == phase).unwrap(),
+                    DurationMs(command.options.get("ran").map_or(0, |time| milliseconds(time))),
+                );
+                let attempts = self
+                    .leases(what, attempt)
+                    .into_iter()
+                    .map(|lease| AttemptStatus { lease, phase, ran, batch_size: None })
+                    .collect();
+                AttemptsObserved { agent, epoch, attempts }.into()
             }
             ["renews"] => {
                 let grants = self.hub.leader.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
@@ -236,6 +265,7 @@ impl Runner {
             region: command.text("region").unwrap_or(default.region),
             software: command.list("software"),
             kinds: command.list("kinds"),
+            time_left: command.options.get("stays").map(|time| DurationMs(milliseconds(time))),
             commands: CommandConsent {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),
@@ -245,13 +275,17 @@ impl Runner {
         };
         let node = command.options.get("node").map_or(NodeId(1), |n| n.parse().unwrap());
         let mut fact = self.hub.joined(agent, node, command.number("slots", 1) as u32, capabilities);
-        if let (Event::AgentJoined(e), Some((job, shards))) =
-            (&mut fact.event, command.options.get("crashed").map(|text| shards(text)))
-        {
-            let (job, attempt) = (self.jobs[job], command.number("attempt", 1) as u16);
-            e.crashed = shards.iter().map(|shard| LeaseId { job, shard, attempt }).collect();
+        if let Event::AgentJoined(e) = &mut fact.event {
+            let leases =
+                |name| command.options.get(name).map(|text| self.leases(text, command.number("attempt", 1) as u16));
+            (e.crashed, e.held) = (leases("crashed").unwrap_or_default(), leases("held").unwrap_or_default());
         }
         fact
+    }
+
+    fn leases(&self, text: &str, attempt: AttemptNumber) -> Vec<LeaseId> {
+        let (job, shards) = shards(text);
+        shards.iter().map(|shard| LeaseId { job: self.jobs[job], shard, attempt }).collect()
     }
 
     fn submission(&self, command: &Command<'_>) -> Fact {
@@ -273,6 +307,7 @@ impl Runner {
         }
         job.priority = command.number("priority", 5) as u8;
         job.allow_wait = command.has("wait");
+        job.is_open = command.has("open");
         let (folder, has_succeeded) = (command.text("folder"), command.has("succeeded"));
         let dependency = |name: &String| Dependency { job: self.jobs[name], folder: folder.clone(), has_succeeded };
         job.after = command.list("after").iter().map(dependency).collect();
@@ -320,5 +355,6 @@ fn limits(command: &Command<'_>) -> Limits {
     limits.set(JobLimit::MaxCredits, command.options.get("max").map(|max| credits(max).0));
     limits.set(JobLimit::Deadline, command.options.get("deadline").map(|time| milliseconds(time).into()));
     limits.set(JobLimit::MaxAttempts, command.options.get("attempts").map(|count| count.parse().unwrap()));
+    limits.set(JobLimit::MaxConcurrency, command.options.get("concurrency").map(|count| count.parse().unwrap()));
     limits
 }

@@ -4,7 +4,7 @@ use super::Runner;
 use crate::harness::fake::TASKS;
 use forge_event::*;
 use forge_projections::RowOutcome;
-use forge_projections::adapter::Adapter;
+use forge_projections::adapter::TaskAdapter;
 use forge_projections::explain::Explainer;
 use forge_projections::export::Exported;
 use serde_json::Value;
@@ -139,7 +139,8 @@ impl Runner {
             ["rows", "of", name] => {
                 let lines = self.hub.rows.of(self.jobs[name]).map(|row| {
                     let outcome = match &row.outcome {
-                        RowOutcome::Result(result) => format!("{:?}", TASKS.task_outcome(result).verdict),
+                        RowOutcome::Result(result) => format!("{:?}", TASKS.outcomes(result)[0].verdict),
+                        RowOutcome::Cancelled => "Cancelled".into(),
                         RowOutcome::Abandoned(cause) => format!("Abandoned ({})", cause.code()),
                     };
                     let [job, agent] = [row.job.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));

@@ -229,7 +229,18 @@ impl Fleet {
             let capabilities =
                 Capabilities { cpu_class: "avx2".into(), mem_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
             let (epoch, slots) = (agent.epoch, MACHINE.cores);
-            return vec![AgentJoined { agent: id, node: NODE, epoch, slots, capabilities, crashed: Vec::new() }.into()];
+            return vec![
+                AgentJoined {
+                    agent: id,
+                    node: NODE,
+                    epoch,
+                    slots,
+                    capabilities,
+                    crashed: Vec::new(),
+                    held: Vec::new(),
+                }
+                .into(),
+            ];
         }
         if !agent.is_connected {
             let is_noticed = now.since(offline_since).0 >= IDLE_TIMEOUT_MS && world.agents[id].session.is_some();
@@ -293,6 +304,7 @@ impl Fleet {
                     may_hand_back: false,
                     payload: Vec::new(),
                     blobs: None,
+                    task: None,
                 };
                 agent.queue.push(assign).expect("no job needs more than a machine");
             }

@@ -17,7 +17,7 @@ fn monte_carlo(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 }
 
 fn check(kind: &str, spec: Value, groupings: &[Option<u64>]) -> String {
-    let adapter = Registry.newest(kind).expect("the kind is known");
+    let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let run: Kernel<'_> = if kind == "null" { &null } else { &monte_carlo };
     let test_job = TestJob { adapter, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
     String::from_utf8(test_job.check()).expect("UTF-8")
@@ -91,7 +91,7 @@ fn barrier_breached_at_inception_counts_as_hit() {
             params[name] = value.clone();
         }
         let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7});
-        let adapter = Registry.newest("monte_carlo").expect("the kind is known");
+        let adapter = Registry.newest("monte_carlo").and_then(|adapter| adapter.reducer()).expect("the kind is known");
         let blobs = &MemoryBlobs::default();
         let test_job = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
         let document = test_job.job(Some(700), false).expect("the job succeeds");

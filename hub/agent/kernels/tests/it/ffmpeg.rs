@@ -7,7 +7,7 @@ use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role,
 use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Operation, Payload, ProbeResult, SegmentFile, Stage};
 use forge_conformance::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::{Value, json};
 
 /// A job whose shards' results are made up.

@@ -22,7 +22,7 @@ fn encodings_on(
     shard_cells: Option<u64>,
     run: &dyn Fn(&[u8]) -> Vec<u8>,
 ) -> [String; 5] {
-    let adapter = Registry.newest(kind).expect("the kind is known");
+    let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
     let plan =
         adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 1 }, blobs).expect("the inputs exist");

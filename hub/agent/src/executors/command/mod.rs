@@ -2,6 +2,7 @@
 //!
 //! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
 
+mod checkpoint;
 mod environment;
 pub(super) mod gpus;
 mod outputs;
@@ -98,13 +99,23 @@ impl Commands {
         report: Report,
         invocation: &Invocation,
         workspace: &Workspace,
+        attempt: &Attempt,
         found: &mut Vec<outputs::Found>,
     ) -> Result<TaskResult, Stop> {
         let not_started = |errno| self.sandboxes.environment.not_started(&invocation.argv[0], errno, workspace);
         let mut outcome = outcome_of(report.end).map_err(not_started)?;
-        // What a failed program has written may help to find out why it failed.
-        if outcome != Outcome::OutOfDisk {
-            let (files, problem) = outputs::collect(workspace, invocation)?;
+        let is_interrupted = attempt.end(&outcome) || report.is_interrupted;
+        if outcome == Outcome::Exited(command::checkpoint::EXIT_CODE)
+            && !invocation.checkpoint.is_empty()
+            && !attempt.is_revoked()
+        {
+            outcome = checkpoint::save(workspace, invocation, attempt)?;
+        } else if is_interrupted {
+            outcome = Outcome::Interrupted;
+        } else if outcome != Outcome::OutOfDisk {
+            // What a failed program has written may help to find out why it failed.
+            let (files, problem) =
+                outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
             *found = files;
             outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
         }
@@ -134,12 +145,20 @@ impl Executor for Commands {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
         let program = self.program(&payload.program, host)?;
-        let invocation = program.invocation(payload.task, host.blobs())?;
+        let (mut invocation, terms) =
+            (program.invocation(payload.task, lease.shard, host.blobs())?, attempt_of(host)?.terms());
+        if let Some(checkpoint) = terms.and_then(|terms| terms.checkpoint) {
+            program.resume(&mut invocation, &checkpoint, host.blobs())?;
+        }
         let (sandboxes, options) = (&self.sandboxes, &program.spec().options);
         sandboxes.check_network(options.network)?;
         sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
-        let limits = sandboxes.limits(reserved, Duration::from_millis(options.time_limit.0));
+        let time_left = terms.map_or(options.time_limit, |terms| terms.time_left);
+        if time_left.0 == 0 {
+            return Ok(TaskResult { outcome: Outcome::Timeout, ..TaskResult::default() }.encode());
+        }
+        let limits = sandboxes.limits(reserved, Duration::from_millis(time_left.0), options);
         let key = Key {
             job: lease.job,
             program: payload.program,
@@ -151,15 +170,22 @@ impl Executor for Commands {
         let mut workspace = self.workspace(&key, &program, host)?;
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
-        invocation.outputs.iter().try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
+        invocation
+            .outputs
+            .iter()
+            .chain(&invocation.checkpoint)
+            .try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
         let mut process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit);
-        let report = workspace.run(process, &mut Capture { logs: &logs, host: &mut *host })?;
+        attempt_of(host)?.start();
+        let (grace_period, can_checkpoint) = (limits.grace_period, !invocation.checkpoint.is_empty());
+        let report =
+            workspace.run(process, &mut Capture { logs: &logs, host: &mut *host, grace_period, can_checkpoint })?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
         let mut found = Vec::new();
-        let concluded = self.conclude(report, &invocation, &workspace, &mut found);
+        let concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found);
         let (files, workspace) = outputs::open(found, workspace)?;
         attempt_of(host)?.attach(files);
         if (concluded.is_ok() || is_untouched)
@@ -192,11 +218,17 @@ pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
 pub(super) struct Capture<'a> {
     pub logs: &'a Logs,
     pub host: &'a mut dyn Host,
+    pub grace_period: Duration,
+    pub can_checkpoint: bool,
 }
 
 impl Observer for Capture<'_> {
     fn tick(&mut self) -> Result<(), Stop> {
         self.host.progress(0, 1)
+    }
+
+    fn stop_within(&self) -> Option<Duration> {
+        Attempt::of(self.host)?.stop_within(self.grace_period, self.can_checkpoint)
     }
 
     fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
@@ -214,7 +246,7 @@ fn writable_folders(shared: &[InputFile], invocation: &Invocation) -> BTreeSet<S
                 .get(shared.partition_point(|file| file.entry.path < prefix))
                 .is_some_and(|file| file.path().starts_with(&prefix))
     };
-    let outputs = invocation.outputs.iter().map(|pattern| pattern.as_str());
+    let outputs = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
     let paths = outputs.chain(invocation.inputs.iter().map(InputFile::path));
     paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
 }

@@ -3,8 +3,8 @@
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::{Workspace, parents, tree};
 use forge_adapters::command::{
-    EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
-    TreeEntry, check_path, resolve_link,
+    EntryKind, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TreeEntry,
+    check_path, resolve_link,
 };
 use forge_event::Digest;
 use forge_projections::adapter::Fault;
@@ -28,16 +28,20 @@ const HOPS_MAX: usize = 8;
 
 /// An entry of the tree and, for a file, the path in the workspace that has its contents.
 pub struct Found {
-    entry: TreeEntry,
-    source: Option<String>,
+    pub entry: TreeEntry,
+    pub source: Option<String>,
 }
 
-/// Returns a task's outputs, sorted by path, and what is wrong with them, if anything.
+/// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything.
 ///
 /// # Errors
 /// `scratch-unreadable` for an error that the task cannot have caused.
-pub fn collect(workspace: &Workspace, invocation: &Invocation) -> Result<(Vec<Found>, Option<Outcome>), Fault> {
-    let mut search = Search::run(workspace, &invocation.outputs)?;
+pub fn collect(
+    workspace: &Workspace,
+    patterns: &[Pattern],
+    required: &[Pattern],
+) -> Result<(Vec<Found>, Option<Outcome>), Fault> {
+    let mut search = Search::run(workspace, patterns)?;
     if search.folders.len() > TREE_ENTRIES_MAX {
         return Ok((Vec::new(), Some(Outcome::TooManyOutputs)));
     }
@@ -57,7 +61,7 @@ pub fn collect(workspace: &Workspace, invocation: &Invocation) -> Result<(Vec<Fo
         outputs.push(found);
     }
     let is_missing = |pattern: &&Pattern| !search.matches.keys().any(|path| pattern.matches(path));
-    let problem = match (search.unsafe_path, invocation.outputs[..invocation.required_count].iter().find(is_missing)) {
+    let problem = match (search.unsafe_path, required.iter().find(is_missing)) {
         (Some(path), _) => Some(Outcome::UnsafeOutput(path)),
         (None, Some(pattern)) => Some(missing(workspace, pattern)?),
         (None, None) => None,

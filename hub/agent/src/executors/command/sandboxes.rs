@@ -5,7 +5,7 @@ use super::gpus::{self, Assigned, Gpus};
 use crate::executors::TaskConfig;
 use crate::machine::disk;
 use crate::runner::{self, Access, InputSpace, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
-use forge_adapters::command::Outcome;
+use forge_adapters::command::{Outcome, TaskOptions};
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
@@ -61,8 +61,9 @@ impl Sandboxes {
         Ok(())
     }
 
-    pub fn limits(&self, reserved: Resources, time: Duration) -> Limits {
-        let limits = Limits::new(reserved, time);
+    pub fn limits(&self, reserved: Resources, time: Duration, options: &TaskOptions) -> Limits {
+        let limits =
+            Limits { grace_period: Duration::from_millis(options.grace_period.0), ..Limits::new(reserved, time) };
         Limits { scratch_bytes: limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0)), ..limits }
     }
 

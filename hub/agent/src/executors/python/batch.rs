@@ -1,12 +1,14 @@
-//! Runs the calls of one task, and collects a record for each.
+//! Runs the calls of one lease, and collects a record for each.
+//!
+//! A batch ends with the first call that fails or is slow. The hub queues the others again.
 
 use super::process::{Process, Tag};
 use super::records::Records;
 use crate::attempt::{Contents, Stream};
-use crate::executors::command::{Capture, outcome_of};
+use crate::executors::command::{Capture, attempt_of, outcome_of};
 use crate::machine;
 use crate::runner::{End, Halt, Usage};
-use forge_adapters::command::{FIELDS_BYTES_MAX, Outcome, TaskResult, fields_of};
+use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, TaskResult, fields_of};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Call, Payload, Source, Spec};
 use forge_event::{Digest, LeaseId};
@@ -35,7 +37,9 @@ struct Request {
     /// Whether the worker has to forget its function and its objects.
     is_new_job: bool,
     cache_bytes: u64,
-    variables: [(&'static str, String); 3],
+    variables: [(&'static str, String); 2],
+    /// The number of the first call.
+    task: u32,
     has_fields: bool,
     /// Where each item starts, and where the last one ends.
     offsets: Vec<u64>,
@@ -68,16 +72,15 @@ impl From<Fault> for Interruption {
     }
 }
 
-/// A task's calls, and what has become of them so far.
+/// A lease's calls, and what has become of them so far.
 pub struct Batch<'a> {
     spec: &'a Spec,
     payload: &'a Payload,
     lease: LeaseId,
     pub capture: Capture<'a>,
     calls: Vec<Call>,
-    /// The number of calls that have a record, and the size of those.
-    done: usize,
-    done_bytes: u64,
+    /// Those before the current one.
+    earlier: EarlierCalls,
     records: Records<'a>,
     /// The limit on the records that workers send.
     value_bytes_max: u64,
@@ -96,15 +99,15 @@ impl<'a> Batch<'a> {
         capture: Capture<'a>,
         folder: &'a Path,
         value_bytes_max: u64,
-    ) -> Result<Batch<'a>, Fault> {
+    ) -> Result<Batch<'a>, Stop> {
+        let count = attempt_of(capture.host)?.terms().map_or(1, |terms| terms.batch_size);
         Ok(Batch {
             spec,
             payload,
             lease,
-            calls: payload.calls(spec, capture.host.blobs())?,
+            calls: payload.calls(spec, count, capture.host.blobs())?,
             capture,
-            done: 0,
-            done_bytes: 0,
+            earlier: EarlierCalls::default(),
             records: Records::new(folder),
             value_bytes_max,
             outcome: Outcome::default(),
@@ -114,11 +117,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    pub fn is_complete(&self) -> bool {
-        self.done == self.calls.len()
-    }
-
-    /// Runs the remaining calls in `process`, and returns it. If a call ends it, that call fails and the rest remain.
+    /// Runs the calls in `process`, and returns that unless a call has ended it.
     ///
     /// # Errors
     /// Fails if the shard is cancelled, if the interpreter does not start, or if a blob or the agent's disk fails.
@@ -137,15 +136,20 @@ impl<'a> Batch<'a> {
             process.worker.measure(&mut self.capture)?;
         }
         process.worker.flush(&mut self.capture)?;
-        let usage = process.worker.take_usage();
-        self.usage.add(usage);
-        self.duration += duration;
-        let Err(interruption) = served else { return Ok(Some(process)) };
-        let (outcome, detail) = self.explain(interruption, &process, usage)?;
-        self.records.truncate(self.done_bytes);
-        self.records.append(&record::failed(&outcome, &detail))?;
-        self.end_call(outcome)?;
-        Ok(None)
+        (self.usage, self.duration) = (process.worker.take_usage(), duration);
+        let is_reusable = served.is_ok();
+        if let Err(interruption) = served {
+            let (outcome, detail) = self.explain(interruption, &process, self.usage)?;
+            self.records.truncate(self.earlier.value_bytes);
+            self.records.append(&record::failed(&outcome, &detail))?;
+            self.outcome = outcome;
+        }
+        if attempt_of(self.capture.host)?.end(&self.outcome) || process.worker.is_interrupted {
+            self.records.truncate(self.earlier.value_bytes);
+            self.outcome = Outcome::Interrupted;
+            return Ok(None);
+        }
+        Ok(is_reusable.then_some(process))
     }
 
     fn await_start(&mut self, process: &mut Process) -> Result<(), Interruption> {
@@ -156,18 +160,15 @@ impl<'a> Batch<'a> {
     }
 
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
-        let (job, calls) = (Some((self.lease.job, self.payload.spec)), &self.calls[self.done..]);
+        let (job, calls) = (Some((self.lease.job, self.payload.spec)), &self.calls);
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
             cache_bytes: self.capture.host.resources().memory_bytes / CACHE_DIVISOR,
-            variables: [
-                ("FORGE_JOB", self.lease.job.to_string()),
-                ("FORGE_TASK", self.payload.task.to_string()),
-                ("FORGE_ATTEMPT", self.lease.attempt.to_string()),
-            ],
+            variables: [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", self.lease.attempt.to_string())],
+            task: self.lease.shard,
             has_fields: self.spec.batch_size == 1,
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
-            seeds: calls.iter().map(|call| self.spec.item_seed(call.item)).collect(),
+            seeds: (self.lease.shard..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
         };
         process.calls += calls.len();
         let (first, end) = (calls[0].pickle.start, calls[calls.len() - 1].pickle.end);
@@ -178,11 +179,23 @@ impl<'a> Batch<'a> {
         }
         let request = serde_json::to_vec(&request).expect("a request is JSON");
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
-        while !self.is_complete() {
-            let outcome = self.receive_call(process)?;
-            self.end_call(outcome)?;
+        let start = Instant::now();
+        loop {
+            attempt_of(self.capture.host)?.start();
+            self.outcome = self.receive_call(process)?;
+            let count = self.earlier.count + 1;
+            match (usize::from(count) == self.calls.len(), self.outcome.is_success()) {
+                (true, _) => return Ok(()),
+                (false, false) => return Err(Interruption::InvalidReply),
+                (false, true) => {
+                    self.earlier = EarlierCalls {
+                        count,
+                        duration_ms: start.elapsed().as_millis() as u64,
+                        value_bytes: self.records.bytes(),
+                    }
+                }
+            }
         }
-        Ok(())
     }
 
     /// Serves the worker's reads until it has sent the record of the next call.
@@ -194,6 +207,10 @@ impl<'a> Batch<'a> {
             match tag {
                 Tag::Returned => break (Status::Returned, bytes),
                 Tag::Raised => break (Status::Raised, bytes),
+                Tag::Last if bytes == 0 => {
+                    self.calls.truncate(usize::from(self.earlier.count) + 1);
+                    continue;
+                }
                 Tag::Note | Tag::Read if bytes <= MESSAGE_BYTES_MAX => {}
                 _ => return Err(Interruption::InvalidReply),
             }
@@ -209,7 +226,9 @@ impl<'a> Batch<'a> {
             deadline += start.elapsed();
             process.send(&[part.as_deref()], deadline, &mut self.capture)?;
         };
-        if bytes > self.value_bytes_max.saturating_sub(self.done_bytes) {
+        // The limit applies to each call, and an honest worker ends its batch long before it could matter to all of
+        // them.
+        if bytes.max(self.earlier.value_bytes) > self.value_bytes_max {
             return Err(Interruption::TooLarge(bytes));
         }
         self.records.append(&record::header(status, bytes))?;
@@ -247,15 +266,6 @@ impl<'a> Batch<'a> {
         Ok(Some(part))
     }
 
-    fn end_call(&mut self, outcome: Outcome) -> Result<(), Stop> {
-        // The hub gives a task more memory only if this is its outcome.
-        if self.outcome.is_success() || outcome == Outcome::OutOfMemory {
-            self.outcome = outcome;
-        }
-        (self.done, self.done_bytes) = (self.done + 1, self.records.bytes());
-        self.capture.host.progress(self.done as u64, self.calls.len() as u64)
-    }
-
     /// Returns the outcome of a call that has ended its worker, and a description.
     fn explain(&self, interruption: Interruption, process: &Process, usage: Usage) -> Result<(Outcome, String), Stop> {
         let not_started = |why: &str| {
@@ -271,7 +281,7 @@ impl<'a> Batch<'a> {
             Interruption::InvalidReply => (Outcome::NoReturn, "the worker sent an invalid reply".into()),
             Interruption::TooLarge(bytes) => {
                 let [size, limit] = [bytes, self.value_bytes_max].map(mebibytes);
-                (Outcome::OutOfDisk, format!("returned {size} MiB, but a task's values are limited to {limit} MiB"))
+                (Outcome::OutOfDisk, format!("returned {size} MiB, but a value is limited to {limit} MiB"))
             }
             Interruption::Halt(Halt::Ended(End::Exited(0))) => {
                 (Outcome::NoReturn, "exited with code 0 before the function had returned".into())
@@ -312,6 +322,7 @@ impl<'a> Batch<'a> {
             peak_memory_bytes: self.usage.peak_memory_bytes,
             memory_limit_bytes: self.capture.host.resources().memory_bytes,
             fields: self.fields,
+            earlier: Some(self.earlier).filter(|earlier| earlier.count > 0),
             ..TaskResult::default()
         };
         Ok((result, self.records.finish()?))

@@ -15,7 +15,7 @@ use crate::attempt::Contents;
 use crate::runner::{SharedInputs, Worker};
 use batch::Batch;
 use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
-use forge_adapters::python::{self, BATCH_SIZE_MAX, Payload, Spec, VALUE_BYTES_MAX};
+use forge_adapters::python::{self, Payload, Spec, VALUE_BYTES_MAX};
 use forge_event::{Digest, LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Fault};
@@ -28,8 +28,8 @@ use warm::{Purpose, Warm};
 
 /// Maximum number of cached specs. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
-/// The part of a task's value that is kept free for the records of calls that fail.
-const FAILURES_BYTES_MAX: u64 = BATCH_SIZE_MAX * 512;
+/// The part of a task's value that is kept free for the record of a call that fails.
+const FAILURES_BYTES_MAX: u64 = 512;
 
 /// Runs the Python calls of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]
@@ -79,8 +79,12 @@ impl Calls {
         access.readable.extend(interpreter.readable.iter().cloned());
         let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: true };
         // Each call has a time limit of its own.
-        let workspace =
-            sandboxes.workspace(sandboxes.limits(*reserved, Duration::MAX), access, inputs, capture.host)?;
+        let workspace = sandboxes.workspace(
+            sandboxes.limits(*reserved, Duration::MAX, &spec.options),
+            access,
+            inputs,
+            capture.host,
+        )?;
 
         let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
         let search_path = ("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path()));
@@ -110,20 +114,21 @@ impl Executor for Calls {
         let attempt = attempt_of(host)?;
         let (lease, logs) = (attempt.lease(), attempt.capture(spec.options.log_limit));
         let purpose = Purpose { placement: attempt.placement(), reserved: host.resources(), spec: spec.clone() };
-        let scratch_bytes = self.sandboxes.limits(purpose.reserved, Duration::MAX).scratch_bytes.unwrap_or(u64::MAX);
+        let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);
+        let scratch_bytes = limits.scratch_bytes.unwrap_or(u64::MAX);
         let value_bytes_max =
             scratch_bytes.clamp(records::MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - FAILURES_BYTES_MAX);
 
-        let capture = Capture { logs: &logs, host: &mut *host };
+        let capture =
+            Capture { logs: &logs, host: &mut *host, grace_period: limits.grace_period, can_checkpoint: false };
         let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, value_bytes_max)?;
-        while !batch.is_complete() {
-            let process = match self.warm.take(&purpose, (lease.job, payload.spec)) {
-                Some(process) => process,
-                None => self.start(&purpose, lease, &mut batch.capture)?,
-            };
-            if let Some(process) = batch.run(process)? {
-                self.warm.put(purpose.clone(), process);
-            }
+
+        let process = match self.warm.take(&purpose, (lease.job, payload.spec)) {
+            Some(process) => process,
+            None => self.start(&purpose, lease, &mut batch.capture)?,
+        };
+        if let Some(process) = batch.run(process)? {
+            self.warm.put(purpose, process);
         }
         let (mut result, records) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;

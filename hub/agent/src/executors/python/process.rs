@@ -30,6 +30,8 @@ pub enum Tag {
     Read,
     /// The interpreter has started.
     Ready,
+    /// Precedes the record of a call after which the worker leaves the rest of the batch.
+    Last,
     Unknown,
 }
 
@@ -88,6 +90,7 @@ impl Process {
             3 => Tag::Note,
             4 => Tag::Read,
             5 => Tag::Ready,
+            6 => Tag::Last,
             _ => Tag::Unknown,
         };
         Ok((tag, u64::from_le_bytes(length)))

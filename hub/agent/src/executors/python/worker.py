@@ -12,12 +12,13 @@ import os
 import pickle
 import struct
 import sys
+import time
 import traceback
 import types
 from collections.abc import Callable
 from typing import Any
 
-RETURNED, RAISED, NOTE, READ, READY = 0, 1, 3, 4, 5
+RETURNED, RAISED, NOTE, READ, READY, LAST = 0, 1, 3, 4, 5, 6
 HEADER = struct.Struct("<BQ")
 LENGTH = struct.Struct("<q")
 READ_BYTES_MAX = 1 << 20
@@ -25,6 +26,9 @@ FIELDS_BYTES_MAX = 4096
 SUMMARY_CHARACTERS_MAX = 1000
 SCALARS = (type(None), bool, int, float, str)
 PROTOCOL = 5
+# A batch ends early once it has taken this long or returned this much, so that other cores can take the rest.
+BATCH_SECONDS_MAX = 0.2
+BATCH_BYTES_MAX = 1 << 19
 
 
 class Channel:
@@ -204,7 +208,9 @@ def run(job: Job, batch: dict[str, Any]) -> None:
     os.environ.update(batch["variables"])
     first, length = offsets[0], channel.length()
     items = channel.reader.read(length) if length >= 0 else None
-    for seed, start, end in zip(batch["seeds"], offsets, offsets[1:], strict=False):
+    deadline, size = time.monotonic() + BATCH_SECONDS_MAX, 0
+    for task, (seed, start, end) in enumerate(zip(batch["seeds"], offsets, offsets[1:], strict=False), batch["task"]):
+        os.environ["FORGE_TASK"] = str(task)
         os.environ["FORGE_SEED"] = str(seed)
         item: io.IOBase
         if items is None:
@@ -217,8 +223,13 @@ def run(job: Job, batch: dict[str, Any]) -> None:
             os._exit(0)
         if note is not None:
             channel.send(NOTE, [note.encode(errors="backslashreplace")])
+        size += sum(map(len, parts))
+        if is_last := status == RAISED or size > BATCH_BYTES_MAX or time.monotonic() > deadline:
+            channel.send(LAST, [])
         channel.send(status, parts)
         del parts
+        if is_last:
+            return
 
 
 def main() -> None:

@@ -2,17 +2,16 @@
 
 use super::piece::{Piece, Source, concatenate};
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
-use crate::blobs::{ShardBlobs, UNREACHABLE, Upload};
-use forge_adapters::command::{self, Slice, TaskResult, TaskValue};
-use forge_adapters::command::{EntryKind, Outputs, PACK_BYTES_MAX, TreeEntry};
-use forge_event::limits::GRACE_MS_MAX;
+use crate::blobs::{ShardBlobs, Upload, is_refusal};
+use forge_adapters::command::{
+    self, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
+};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
 use std::collections::BTreeSet;
 
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// A task whose logs and files exceed this does not share a pack. It bounds the memory that a waiting result takes.
@@ -54,7 +53,8 @@ impl Finished {
     /// If the executor left something to upload although its shard is not a task.
     pub fn of(attempt: &Attempt, result: &[u8], started: Instant) -> Result<Option<Finished>, Fault> {
         let Some(logs) = attempt.logs().cloned() else { return Ok(None) };
-        let (outputs, value) = (attempt.take_outputs(), attempt.take_value());
+        let (outputs, value) =
+            if attempt.is_revoked() { Default::default() } else { (attempt.take_outputs(), attempt.take_value()) };
         if outputs.is_empty() && value.is_none() && streams(&logs).iter().all(|log| log.written() == 0) {
             return Ok(None);
         }
@@ -85,8 +85,21 @@ impl Finished {
     /// Uploads each large file, packs of everything else, and a tree that is too large for the result. Returns the encoded result.
     ///
     /// # Errors
-    /// If a file cannot be read or uploaded.
+    /// If a file cannot be read, or the task has been cancelled.
     pub fn upload_alone(mut self) -> Result<Vec<u8>, Fault> {
+        let refusal = match self.upload_all() {
+            Err(fault) if is_refusal(&fault) => fault,
+            uploaded => return uploaded,
+        };
+        // The logs may still fit.
+        (self.outputs, self.value, self.result) = (Vec::new(), None, not_stored(self.result, refusal));
+        match self.upload_all() {
+            Err(fault) if is_refusal(&fault) => Ok(self.result.encode()),
+            uploaded => uploaded,
+        }
+    }
+
+    fn upload_all(&mut self) -> Result<Vec<u8>, Fault> {
         let large_bytes = if self.outputs.len() > FEW_FILES_MAX { LARGE_AMONG_MANY_BYTES_MIN } else { LARGE_BYTES_MIN };
         let (mut pieces, mut pack, mut pack_bytes, mut uploaded) = (self.pieces(), Vec::new(), 0, BTreeSet::new());
         for piece in &mut pieces {
@@ -105,9 +118,9 @@ impl Finished {
         let places = pieces.into_iter().map(|piece| (piece.digest, piece.slice)).collect();
         let (outputs, tree) = Outputs::of(self.fill_in(places));
         if let Some(tree) = tree {
-            persist(&self.blobs, &Digest::of(&tree), &Upload::Memory(tree.into()), give_up_time(self.started))?;
+            self.blobs.deliver(&Digest::of(&tree), &Upload::Memory(tree.into()))?;
         }
-        Ok(TaskResult { outputs, ..self.result }.encode())
+        Ok(TaskResult { outputs, ..self.result.clone() }.encode())
     }
 
     /// Uploads some pieces as one blob, and notes in each where it is.
@@ -128,7 +141,7 @@ impl Finished {
                 self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)).chain([Ok(trailer)]))?;
         }
         pieces.into_iter().for_each(|piece| move_slice(&mut piece.slice, digest, 0));
-        persist(&self.blobs, &digest, &upload, give_up_time(self.started))
+        self.blobs.deliver(&digest, &upload)
     }
 
     /// Returns what has to be stored: the two logs, the outputs and the value.
@@ -168,16 +181,21 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     let (cancelled, members): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.blobs.is_cancelled());
     let bytes = members.iter().map(|member| member.bytes.as_slice()).collect::<Vec<_>>().concat();
     let (digest, pack) = (Digest::of(&bytes), Upload::Memory(bytes.into()));
-    let give_up_at = give_up_time(members.iter().map(|member| member.started).min().unwrap_or_else(Instant::now));
     // Any member's lease will do, so one that ends meanwhile does not take the other results with it.
-    let mut attempts =
-        members.iter().map(|member| persist(&member.blobs, &digest, &pack, give_up_at).map_err(Stop::from));
-    let stored = attempts.find(|stored| *stored != Err(Stop::Cancelled));
-    let (stored, mut offset) = (stored.unwrap_or(Err(Stop::Cancelled)), 0);
-    let results = members.into_iter().map(|Member { lease, bytes, mut result, .. }| {
-        place(&mut result, digest, offset);
-        offset += bytes.len() as u64;
-        (lease, stored.clone().map(|()| result.encode()))
+    let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
+    let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: Stop::CANCELLED, .. })));
+    let (is_shared, mut offset) = (members.len() > 1, 0);
+    let results = members.into_iter().map(|mut member| match stored.clone() {
+        Some(Ok(())) => {
+            place(&mut member.result, digest, offset);
+            offset += member.bytes.len() as u64;
+            (member.lease, Ok(member.result.encode()))
+        }
+        // No task fails because of the size of another.
+        Some(Err(fault)) if is_refusal(&fault) && is_shared => upload(vec![member]).remove(0),
+        Some(Err(fault)) if is_refusal(&fault) => (member.lease, Ok(not_stored(member.result, fault).encode())),
+        Some(Err(fault)) => (member.lease, Err(fault.into())),
+        None => (member.lease, Err(Stop::Cancelled)),
     });
     results.chain(cancelled.into_iter().map(|member| (member.lease, Err(Stop::Cancelled)))).collect()
 }
@@ -198,27 +216,15 @@ fn move_slice(slice: &mut Slice, digest: Digest, offset: u64) {
         if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };
 }
 
-/// Returns until when an upload is retried: for as long again as its task has taken, which is what giving up would cost.
-fn give_up_time(started: Instant) -> Instant {
-    Instant::now() + started.elapsed().min(Duration::from_millis(GRACE_MS_MAX))
-}
-
-/// Uploads a blob. Each round tries every node several times, which is enough to outlast an election.
-fn persist(blobs: &ShardBlobs, digest: &Digest, upload: &Upload, give_up_at: Instant) -> Result<(), Fault> {
-    // An empty slice refers to no blob.
-    if upload.bytes() == 0 {
-        return Ok(());
-    }
-    loop {
-        match blobs.upload(digest, upload) {
-            Err(fault) if fault.code == UNREACHABLE && Instant::now() < give_up_at => {
-                tracing::debug!(%digest, reason = fault.detail, "upload failed; trying again");
-            }
-            stored => return stored,
-        }
-    }
-}
-
 fn streams(logs: &Logs) -> [&Log; 2] {
     [logs.of(Stream::Stdout), logs.of(Stream::Stderr)]
+}
+
+/// Returns the result of a task whose files the hub has refused. One that was interrupted only loses its logs.
+fn not_stored(result: TaskResult, refusal: Fault) -> TaskResult {
+    let outcome = match &result.outcome {
+        outcome @ (Outcome::Interrupted | Outcome::Checkpointed(_)) => outcome.clone(),
+        _ => Outcome::NotStored(refusal.detail),
+    };
+    TaskResult { stdout: None, stderr: None, ..result.without_products(outcome) }
 }

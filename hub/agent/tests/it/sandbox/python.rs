@@ -5,15 +5,16 @@ use super::runner::{SANDBOXES, failure};
 use forge_adapters::command::{Outcome, TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Payload, Python};
-use forge_agent::attempt::{Attempt, Contents, Placement, Stream};
+use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::executors::python::Calls;
 use forge_agent::host::{Host, Stop};
 use forge_agent::runner::Sandbox;
 use forge_agent::{AgentConfig, Executor};
 use forge_conformance::MemoryBlobs;
-use forge_event::{Digest, EventIndex, ProjectId, Resources};
+use forge_event::{Digest, DurationMs, EventIndex, ProjectId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
+use forge_protocol::TaskTerms;
 use serde_json::json;
 use std::any::Any;
 use std::sync::LazyLock;
@@ -81,7 +82,8 @@ impl Agent {
         let payload =
             Payload { task: 0, items: statements.len() as u32, spec: Digest::of(&spec), inline_spec: Some(spec) };
         let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
-        let mut host = CallHost { blobs, attempt };
+        let terms = TaskTerms { batch_size: statements.len() as u32, time_left: DurationMs(60_000), checkpoint: None };
+        let mut host = CallHost { blobs, attempt: attempt.with_terms(Some(terms), Shutdown::default()) };
         let result = TaskResult::decode(&self.calls.run(&payload.encode(), &mut host)?).expect("a result");
         let value = match (result.value, host.attempt.take_value()) {
             (Some(TaskValue::Inline(bytes)), None) | (None, Some(Contents::Bytes(bytes))) => bytes,
@@ -131,12 +133,14 @@ impl Host for CallHost {
 }
 
 #[test]
-fn crash_fails_one_call_at_every_level() {
+fn batch_ends_with_its_first_failure_at_every_level() {
     for agent in SANDBOXES.iter().filter_map(Agent::new) {
-        let task = agent.run(&[COUNT, "1 / 0", COUNT, "import os; os.abort()", COUNT], &[]).expect("the task runs");
-        assert_eq!(task.records, ["returned", "raised", "returned", "signal", "returned"]);
+        let task = agent.run(&[COUNT, "1 / 0", COUNT], &[]).expect("the task runs");
+        assert_eq!(task.records, ["returned", "raised"]);
         assert_eq!(task.outcome, Outcome::Raised("ZeroDivisionError: division by zero".into()));
-        assert_eq!(task.stdout, "121");
+        let task = agent.run(&[COUNT, "import os; os.abort()", COUNT], &[]).expect("the task runs");
+        assert_eq!(task.records, ["returned", "signal"]);
+        assert_eq!([task.stdout, agent.count()], ["2", "1"], "only the crash ends the worker");
     }
 }
 
@@ -168,7 +172,7 @@ fn idle_worker_gives_way_to_other_work() {
 #[test]
 fn cancelled_call_ends_its_worker() {
     let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
-    let cancelled = agent.run(&[COUNT, "import signal; print('cancel'); signal.pause()"], &[]);
+    let cancelled = agent.run(&[&format!("{COUNT}; import signal; print('cancel'); signal.pause()")], &[]);
     assert_eq!((cancelled.err(), agent.count()), (Some(Stop::Cancelled), "1".into()));
 }
 
@@ -182,9 +186,9 @@ fn forged_reply_fails_only_its_call() {
     // An unknown tag, a huge note, a malformed read, a huge value and half a value.
     let calls = [(2, 1, wait), (3, 1 << 40, wait), (4, 1, wait), (0, u64::MAX, wait), (0, 2, "os._exit(0)")];
     let calls = calls.map(|(tag, bytes, then)| forge(tag, bytes, then));
-    let task = agent.run(&Vec::from_iter(calls.iter().map(String::as_str).chain([COUNT])), &[]).expect("the task runs");
-    assert_eq!(task.records, ["exit", "exit", "exit", "out_of_disk", "exit", "returned"]);
-    assert_eq!(task.outcome, Outcome::NoReturn);
+    let records = calls.map(|call| agent.run(&[&call, COUNT], &[]).expect("the task runs").records);
+    assert_eq!(records, [["exit"], ["exit"], ["exit"], ["out_of_disk"], ["exit"]]);
+    assert_eq!(agent.count(), "1");
 }
 
 #[test]

@@ -190,6 +190,7 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
         may_hand_back: false,
         payload,
         blobs: None,
+        task: None,
     }
 }
 

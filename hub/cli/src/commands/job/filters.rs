@@ -1,4 +1,4 @@
-//! Filter options shared by `forge job list`, `wait` and `summary`.
+//! Filter options shared by `forge job list`, `wait`, `cancel` and `summary`.
 
 use crate::arguments::time::time;
 use crate::terminal::fail::Failure;
@@ -36,6 +36,11 @@ pub struct Filters {
 }
 
 impl Filters {
+    /// Selects these comma-separated states, unless others were given.
+    pub fn or_in_states(self, states: String) -> Filters {
+        Filters { state: self.state.or(Some(states)), ..self }
+    }
+
     /// Appends the filters to the query of `base`.
     pub fn apply(&self, base: &str) -> Result<String, Failure> {
         let mut labels = BTreeMap::new();

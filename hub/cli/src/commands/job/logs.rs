@@ -6,6 +6,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
 use forge_api::event::{CloudEvent, EventData};
 use forge_api::job::Job;
+use forge_api::task::Task;
 use forge_client::Request;
 use forge_event::{LeaseId, ShardId};
 use serde::Serialize;
@@ -23,6 +24,20 @@ const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent
 pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandResult {
     let format = session.global.output;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
+        let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
+        if known.tasks.is_some() {
+            let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
+            let last = task.attempt.or(task.earlier_attempts.last().map(|last| last.attempt)).unwrap_or(0);
+            if !(1..=last).contains(&attempt) {
+                return Err(Failure::not_found(format!("task {shard} of {job} has had no attempt {attempt}")));
+            }
+            let earlier = task.earlier_attempts.into_iter().find(|earlier| earlier.attempt == attempt);
+            if let Some(detail) = earlier.map(|earlier| earlier.detail).or(task.detail.filter(|_| attempt == last)) {
+                output::note(format, &format!("attempt {attempt} ended: {detail}"));
+            }
+            return logs::run(session, &known, Selection { task: Some(shard), attempt: Some(attempt), ..selection })
+                .await;
+        }
         let path = format!("/v1/shards/{job}.{shard}/attempts/{attempt}/log");
         let log = String::from_utf8_lossy(&session.client.send(Request::get(path)).await?.bytes).into_owned();
         match format.is_json() {

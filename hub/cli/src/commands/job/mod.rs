@@ -1,5 +1,6 @@
 //! `forge job …`
 
+mod cancel;
 mod change;
 mod filters;
 mod logs;
@@ -14,7 +15,6 @@ use crate::jobs::{diagnosis, explain, job_output, results, save, sweep, tasks, w
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
-use crate::terminal::prompt::{confirm, is_interactive};
 use clap::{Args, Subcommand};
 use filters::Filters;
 use forge_api::job::{Job, JobSummary};
@@ -93,7 +93,7 @@ pub enum Verb {
   forge job logs last --failed    only the tasks that have failed
   forge job logs last --task 17   the stdout and stderr of one task, unchanged
   forge job logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
-  forge job logs j1842.17.2       why an agent could not complete one attempt")]
+  forge job logs j1842.17.2       those of attempt 2 of task 17, and why it ended")]
     Logs {
         /// Job, shard or attempt ID
         id: String,
@@ -136,14 +136,10 @@ pub enum Verb {
     },
     /// Explain why a job, task or shard is waiting, or why a job failed
     Explain(IdArgument),
-    /// Cancel a job
-    Cancel {
-        /// Job or sweep ID, name prefix, or `last`
-        id: String,
-        /// Reason to record in the log
-        #[arg(long)]
-        reason: Option<String>,
-    },
+    /// Cancel jobs, or some of the tasks of a job
+    Cancel(cancel::Cancel),
+    /// Close an open job, which then ends with its last task
+    Close(IdArgument),
     /// Change the name, labels, priority or limits of an active job
     #[command(after_help = "Examples:
   forge job set last --priority 9
@@ -237,7 +233,6 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Result { id, save, failed: false } if ids::is_sweep(&id) => {
             sweep::show(session, &id, save.as_deref()).await
         }
-        Verb::Cancel { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "cancel", reason).await,
         Verb::Pause { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "pause", reason).await,
         Verb::Resume { id } if ids::is_sweep(&id) => sweep::transition(session, &id, "resume", None).await,
 
@@ -254,7 +249,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Plot { id, file } => plot::run(session, &id, &file).await,
         Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
         Verb::Logs { id, task, follow, failed, raw } => {
-            logs::run(session, &id, Selection { task, follow, failed_only: failed, raw }).await
+            logs::run(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw }).await
         }
         Verb::Trace { id, to } => match (id, to) {
             (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
@@ -265,7 +260,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print_list(&path(&format!("/v1/jobs/{id}/shards"), &[("state", state)]), limit, SHARDS).await
         }
         Verb::Explain(argument) => explain::run(session, &argument.id).await,
-        Verb::Cancel { id, reason } => cancel(session, &id, reason).await,
+        Verb::Cancel(options) => cancel::run(session, options).await,
+        Verb::Close(argument) => transition(session, &argument.id, "close", None).await,
         Verb::Set { id, changes } => change::set(session, &id, &changes).await,
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
@@ -416,17 +412,7 @@ async fn events(session: &Session, id: &str, types: Option<String>, follow: bool
     watch::events(session, &path, &mut |event| watch::print_event(session.global.output, event)).await
 }
 
-async fn cancel(session: &Session, id: &str, reason: Option<String>) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
-    if is_interactive(session.global.yes) {
-        let job = get(session, &id).await?;
-        let name = job.name.as_ref().map_or_else(String::new, |name| format!(" \"{name}\""));
-        confirm(false, &format!("Cancel {id}{name} ({}, {})", job.kind, job.state))?;
-    }
-    transition(session, &id, "cancel", reason).await
-}
-
-/// Applies `action`, which is `cancel`, `pause` or `resume`.
+/// Applies `action`, which is `close`, `pause` or `resume`.
 async fn transition(session: &Session, id: &str, action: &str, reason: Option<String>) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
     let request = Request::post(format!("/v1/jobs/{id}/{action}"), &ReasonRequest { reason });

@@ -13,13 +13,15 @@ pub use retry::update_inputs;
 
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};
-use crate::session::Session;
+use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Format};
+use forge_api::change::AddedTasks;
 use forge_api::job::Job;
 use forge_api::readable::counted;
 use forge_client::{Body, Request};
 use request::Prepared;
+use serde_json::{Value, json};
 
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.output;
@@ -40,10 +42,19 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
         }
         return done;
     }
+    if let Some(name) = &options.add_to {
+        return add(session, name, &body["spec"]).await;
+    }
     let job: Body<Job> = session.client.json(Request::post("/v1/jobs", &body)).await?;
     let id = &job.id;
-    if options.detach {
+    if options.is_detached() {
         job_output::print(session, &job);
+        if job.open {
+            output::hint(
+                format,
+                &format!("add tasks with `forge run --job {id} …`, and then run `forge job close {id}`"),
+            );
+        }
         output::hint(format, &format!("follow it with `forge watch {id}` or `forge job logs {id} --follow`"));
         return Ok(0);
     }
@@ -53,4 +64,17 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     }
     let job = watch::until_finished(session, id).await?;
     tasks::finish(session, &job, save).await
+}
+
+async fn add(session: &Session, name: &str, spec: &Value) -> CommandResult {
+    let id = ids::JOB.find(&session.client, name).await?;
+    let AddedTasks { first, count } =
+        session.client.json(Request::post(format!("/v1/jobs/{id}/tasks"), &json!({"spec": spec}))).await?;
+    match session.global.output {
+        Format::Id => (first..first + count).for_each(|task| output::out(&format!("{id}.{task}\n"))),
+        format if format.is_json() => output::json(&json!({"id": id, "first": first, "count": count})),
+        _ if count == 1 => output::out(&format!("added task {first} to {id}\n")),
+        _ => output::out(&format!("added tasks {first} to {} to {id}\n", first + count - 1)),
+    }
+    Ok(0)
 }

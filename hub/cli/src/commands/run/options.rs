@@ -30,6 +30,7 @@ object, such as {\"price\": 7.13}, its fields become columns of the table. COMMA
 {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
 values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 By default, a task has 1 core, 1 GiB of memory and no network. Without --each, logs keep 256 MiB.
+To take --cpus, --memory or --time-limit from a column, write '{NAME}'.
 
 {all-args}{after-help}
 ";
@@ -63,7 +64,7 @@ pub struct RunOptions {
     #[arg(long, value_name = "PATH", group = "kept")]
     pub stdout: Option<String>,
     /// Download the outputs to this folder [default without --each: the current folder]
-    #[arg(long, value_name = "DIR", requires = "kept")]
+    #[arg(long, value_name = "DIR", requires = "kept", conflicts_with = "open")]
     pub save: Option<PathBuf>,
     /// Submit the job and return at once
     #[arg(long, conflicts_with = "save")]
@@ -87,6 +88,9 @@ pub struct RunOptions {
 
     #[command(flatten, next_help_heading = TASK)]
     pub task: Flags<TaskOptions>,
+    /// Where the program saves its state; after exit code 85 it resumes with that, on any agent (repeatable)
+    #[arg(long, value_name = "PATH", help_heading = TASK)]
+    pub checkpoint: Vec<String>,
     /// Set an environment variable, or pass on your own (repeatable)
     #[arg(long, value_name = "NAME[=VALUE]", help_heading = TASK)]
     pub env: Vec<String>,
@@ -105,6 +109,9 @@ pub struct RunOptions {
     #[command(flatten, next_help_heading = JOB)]
     pub job: Flags<JobRequest>,
 
+    /// Add the tasks to this open job, whose options they inherit, and return at once
+    #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after", "deterministic"])]
+    pub add_to: Option<String>,
     /// The program and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND", hide = true)]
     pub command: Vec<String>,
@@ -117,7 +124,12 @@ impl RunOptions {
 
     /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
     pub fn is_single(&self) -> bool {
-        self.each.is_empty() && !self.detach
+        self.each.is_empty() && !self.is_detached()
+    }
+
+    /// Returns whether it returns at once. Nothing would close an open job while it waits.
+    pub fn is_detached(&self) -> bool {
+        self.detach || self.add_to.is_some() || self.job.given["open"] == true
     }
 
     /// Returns whether no option reads stdin.

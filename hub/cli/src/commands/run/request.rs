@@ -1,8 +1,7 @@
 //! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
 
 use super::arguments;
-use super::inputs::Role;
-use super::inputs::{self, Inputs};
+use super::inputs::{self, Inputs, Role};
 use super::options::RunOptions;
 use super::upload::{self, Blobs};
 use crate::arguments::each::Each;
@@ -65,7 +64,8 @@ pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> R
         let use_column = "use the name of a column whose values are the paths of files or folders";
         return Err(failure.with_fix(if options.each.is_empty() { ADD_EACH } else { use_column }));
     }
-    let mut spec = spec(options, &parameters)?;
+    let mut job = options.job.given.clone();
+    let mut spec = spec(options, &parameters, &mut job)?;
     let tables: Vec<&[u8]> = parameters.tables.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
@@ -78,7 +78,10 @@ pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> R
         spec.argv.splice(..0, ["sh".into(), "-c".into(), format!("exec \"$@\" < {STDIN}"), "sh".into()]);
     }
     let mut body = json!({"kind": command::KIND, "name": default_name(&options.command), "spec": spec, "after": after});
-    forge_api::change::merge(&mut body, &options.job.given);
+    forge_api::change::merge(&mut body, &job);
+    if options.add_to.is_some() {
+        inherit(options, &job, &mut body["spec"])?;
+    }
     let checked = forge_api::submit::read(&body, ProjectId::default(), &forge_adapters::Registry);
     checked.map_err(|faults| rejected(options, faults))?;
 
@@ -177,7 +180,35 @@ impl Parameters {
     }
 }
 
-fn spec(options: &RunOptions, parameters: &Parameters) -> Result<Spec, Failure> {
+/// Leaves it to an open job to set the options that were not given. `job` has those that only a whole job can have.
+fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Failure> {
+    if job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({}))) {
+        return Err(Failure::usage("added tasks have the name, labels, limits and requirements of their job")
+            .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
+    }
+    let names = TaskOptions::fields()
+        .into_iter()
+        .map(|field| field.name)
+        .chain(["deterministic"])
+        .chain(options.seed.is_none().then_some("seed"));
+    for name in names.filter(|name| options.task.given[name].is_null() || column(&options.task.given[name]).is_some()) {
+        forge_api::change::merge(spec, &json!({name: null}));
+    }
+    Ok(())
+}
+
+/// Returns the parameter that an option's value names, if it is written as `{NAME}`.
+fn column(value: &Value) -> Option<String> {
+    arguments::placeholder(value.as_str()?).map(String::from)
+}
+
+/// Removes such a value from the given options.
+fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
+    let given = given?.as_object_mut()?;
+    column(given.get(field)?).inspect(|_| drop(given.remove(field)))
+}
+
+fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
     if options.each.is_empty() && task["log_limit"].is_null() {
         task["log_limit"] = command::LOG_BYTES_MAX.into();
@@ -190,6 +221,10 @@ fn spec(options: &RunOptions, parameters: &Parameters) -> Result<Spec, Failure> 
         outputs: options.outputs.clone(),
         optional_outputs: options.optional_outputs.clone(),
         stdout: options.stdout.clone(),
+        checkpoint: options.checkpoint.clone(),
+        cpus_from: take_column(job.get_mut("requirements"), "cpus"),
+        memory_from: take_column(job.get_mut("requirements"), "mem_bytes_min"),
+        time_limit_from: take_column(Some(&mut task), "time_limit"),
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
         deterministic: options.deterministic,
         seed: options.seed.unwrap_or_default(),

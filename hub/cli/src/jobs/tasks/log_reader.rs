@@ -36,6 +36,11 @@ impl LogReader {
         }
     }
 
+    /// Reads this attempt in place of the latest.
+    pub fn pin(&mut self, attempt: u16) {
+        self.path += &format!("&of_attempt={attempt}");
+    }
+
     pub fn seek(&mut self, offset: u64) {
         self.offset = offset;
     }

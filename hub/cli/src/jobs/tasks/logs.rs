@@ -3,8 +3,7 @@
 use super::log_reader::{LogReader, Part, text};
 use super::rows::{JsonList, Pages};
 use crate::session::Session;
-use crate::terminal::fail::OTHER;
-use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output::{self, escaped_line, join};
 use forge_api::job::Job;
 use forge_api::page::{LIMIT_MAX, Page};
@@ -31,6 +30,8 @@ const PREFIX_CHARS_MAX: usize = 40;
 /// Which logs to print.
 pub struct Selection {
     pub task: Option<u32>,
+    /// An attempt of `task`, in place of its latest.
+    pub attempt: Option<u16>,
     pub follow: bool,
     pub failed_only: bool,
     /// Whether all tasks are printed the way a single one is.
@@ -49,7 +50,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
     let mut printer = Printer { session, job: &job.id, style, is_empty: true, is_truncated: false };
     let state = selection.failed_only.then_some(TaskState::Failed);
     match selection.task {
-        Some(task) => printer.one(task, selection.follow).await?,
+        Some(task) => printer.one(task, selection.attempt, selection.follow).await?,
         None if selection.follow => printer.follow(state).await?,
         None => {
             // Without prefixes, nothing else shows that tasks are missing.
@@ -151,8 +152,11 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    async fn one(&mut self, task: u32, follow: bool) -> Result<(), Failure> {
+    async fn one(&mut self, task: u32, attempt: Option<u16>, follow: bool) -> Result<(), Failure> {
         let mut log = TaskLog::new(self.job, &Task { task, ..Task::default() });
+        if let Some(attempt) = attempt {
+            log.streams.iter_mut().for_each(|log| log.reader.pin(attempt));
+        }
         loop {
             let parts = log.read(&self.session.client).await?;
             let is_complete = parts.iter().all(|part| part.is_complete);
@@ -199,7 +203,8 @@ impl Printer<'_> {
 
     /// Prints what there is of these tasks, one after the other, and continues those that are `live`.
     async fn whole(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
-        let has_started = |task: &&Task| !matches!(task.state, TaskState::Queued | TaskState::Cancelled);
+        let has_started =
+            |task: &&Task| task.attempt.is_some() || task.earlier_attempts.last().is_some_and(|last| last.has_logs);
         let tasks: Vec<Task> = tasks.iter().filter(has_started).cloned().collect();
         for tasks in tasks.chunks(READS_MAX) {
             for (task, (mut log, mut parts)) in tasks.iter().zip(self.read(tasks, live).await?) {

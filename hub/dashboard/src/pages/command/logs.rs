@@ -6,7 +6,7 @@ use crate::pages::files;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use forge_api::readable::{bytes, counted};
 use forge_api::task::{Task, TaskState};
 use forge_api::task_log::{LogChunk, LogSource, LogStream};
@@ -108,24 +108,34 @@ fn why_empty(task: &Task, source: LogSource) -> &'static str {
         (LogSource::Unreachable, _) => "The agent is not responding. The log is kept with the task’s result.",
         (LogSource::Stored, _) => "Empty.",
         (LogSource::Live, _) => "Nothing so far.",
-        (LogSource::None, TaskState::Queued) => "The task has not started.",
-        (LogSource::None, TaskState::Running) => "The task has ended, and its log is being stored.",
+        (LogSource::None, TaskState::Queued) => "The task is waiting for an agent.",
+        (LogSource::None, TaskState::Running) => "Nothing so far.",
         (LogSource::None, _) => "The task ended without a result, so it has no log.",
     }
 }
 
+#[derive(serde::Deserialize)]
+pub struct Params {
+    attempt: Option<u16>,
+}
+
 /// Downloads what a task has written to one stream so far. A failure on the way aborts the download.
-pub async fn download(session: Session, Path((id, task, name)): Path<(String, u32, String)>) -> PageResult {
+pub async fn download(
+    session: Session,
+    Path((id, task, name)): Path<(String, u32, String)>,
+    Query(params): Query<Params>,
+) -> PageResult {
     let stream = LogStream::ALL.into_iter().find(|stream| stream.name() == name);
     let (stream, path) = (stream.ok_or_else(|| Problem::not_found("stream"))?, api_path(&id, task));
-    let first: LogChunk = session.api.get(format!("{path}?stream={}", stream.name())).await?;
+    let path = path + &params.attempt.map_or("?".into(), |attempt| format!("?of_attempt={attempt}&"));
+    let first: LogChunk = session.api.get(format!("{path}stream={}", stream.name())).await?;
     let (start, end) = (contents(&first)?, first.written_bytes);
     let rest = stream::try_unfold((session.api, path, first), move |(mut api, path, last)| async move {
         if last.next_offset >= end {
             return Ok(None);
         }
         api.renew_deadline();
-        let next: LogChunk = api.get(format!("{path}?{}", last.next_query())).await?;
+        let next: LogChunk = api.get(format!("{path}{}", last.next_query())).await?;
         if next.restarted || next.next_offset <= last.next_offset {
             return Err(Problem::new(Code::NotFound, "the rest of the log is unavailable"));
         }

@@ -47,7 +47,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         _ => None,
     };
     let summary = html! {
-        (status(task.state.name()))
+        (status(task.status()))
         span { "Job " (link(&format!("/jobs/{id}#table"), name_of(&job))) }
         @if let Some(at) = &task.finished_at { span { "Finished " (session.clock.seconds(at)) } }
     };
@@ -107,6 +107,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             div {
                 (stdout)
                 (stderr)
+                @if !task.earlier_attempts.is_empty() { (earlier_attempts(session, job, task)) }
                 @if !images.is_empty() {
                     section #images {
                         h2 { "Images" }
@@ -128,6 +129,24 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             }
         }
     }
+}
+
+fn earlier_attempts(session: &Session, job: &Job, task: &Task) -> Markup {
+    let rows = task.earlier_attempts.iter().rev().map(|earlier| {
+        let log = |name| format!("/jobs/{}/tasks/{}/logs/{name}?attempt={}", job.id, task.task, earlier.attempt);
+        html! {
+            tr {
+                td { (earlier.attempt) }
+                td { (id_link(session, &earlier.agent)) }
+                td { (session.clock.seconds(&earlier.ended_at)) }
+                td { (earlier.duration_ms.map(span).unwrap_or_default()) }
+                td { (sentence(&earlier.detail)) }
+                td { @if earlier.has_logs { (link(&log("stdout"), "stdout")) " " (link(&log("stderr"), "stderr")) } }
+            }
+        }
+    });
+    let columns = ["Attempt", "Agent", "Ended", "Duration", "Reason", "Logs"].map(|heading| (heading, ""));
+    html! { section #attempts { h2 { "Earlier attempts" } (crate::components::table(&columns, rows)) } }
 }
 
 fn clean(written: &str) -> String {

@@ -43,7 +43,7 @@ impl<'s> Listing<'s> {
         Row {
             id: task.task.to_string(),
             url: format!("/jobs/{}/tasks/{}", self.job, task.task),
-            state: task.state.name(),
+            state: task.status(),
             note: task.detail.clone(),
             cells: self.columns.cells(task),
         }

@@ -3,7 +3,8 @@
 //! Exporting checks every record against its checksum, its key and its index entries. Importing rebuilds the indexes.
 
 use super::super::guarded;
-use super::*;
+use super::{ATTEMPTS, attempt_key, *};
+use forge_projections::EndedAttempt;
 use redb::{Key, ReadTransaction, Value};
 
 /// Receives each piece of damage, and returns an error unless the dump should go on without what is damaged.
@@ -75,6 +76,14 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
         ensure((job, task) == (row.job.0, row.task.into()) && indexed == Some(task))
     })?;
     out.write_all(&end)?;
+    walk(&transaction, ATTEMPTS, on_damage, |key, bytes| {
+        if is_garbage(key.0)? {
+            return Ok(());
+        }
+        let attempt: EndedAttempt = decode(bytes)?;
+        out.write_all(bytes).and(ensure(key == attempt_key(&attempt)))
+    })?;
+    out.write_all(&end)?;
     blobs(
         &transaction,
         on_damage,
@@ -98,6 +107,7 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     read_entries(dump, |record: RetiredJob, encoded| tables.add(&record, encoded))?;
     read_entries(dump, |(source, job): (u64, u64), _| tables.add_source(job, source))?;
     read_entries(dump, |row: TaskRow, encoded| tables.add_row(&row, encoded))?;
+    read_entries(dump, |attempt: EndedAttempt, encoded| tables.add_attempt(&attempt, encoded))?;
     read_entries(dump, |blob: TaskBlob, encoded| tables.add_blob(&blob, encoded))?;
     drop(tables);
     commit(transaction, position).map(|()| position)

@@ -1,6 +1,7 @@
 //! The tables of the projection, and the transactions that change them.
 //!
-//! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`BLOBS`] and the position are primary. The other tables are indexes.
+//! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`ATTEMPTS`], [`BLOBS`] and the position are primary. The other tables are
+//! indexes.
 //!
 //! A job can have millions of rows, so they are never copied or deleted in one step. A retry refers to the rows of the
 //! jobs that it reuses, and rows that no job refers to any more are purged a few at a time.
@@ -9,8 +10,8 @@ pub mod dump;
 
 use super::{FILE, Position};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
-use forge_projections::TaskBlob;
-use forge_projections::{RetiredChange, RetiredJob, TaskRow};
+use forge_event::{AttemptNumber, ShardIndex};
+use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
 };
@@ -21,7 +22,7 @@ use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
 /// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
@@ -29,6 +30,7 @@ pub const BUCKET_IDS: u64 = 1 << 16;
 pub type ClassKey = (u64, &'static str, u8, u64);
 /// A number of jobs, and the micro-credits that they were charged.
 pub type Sums = (u64, u128);
+type AttemptKey = (u64, ShardIndex, AttemptNumber);
 
 const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
 /// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
@@ -47,6 +49,8 @@ pub const BY_SWEEP: TableDefinition<(u64, &str, u64), ()> = TableDefinition::new
 pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
 /// Each row's task by its job and [`TaskRow::sequence`].
 pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("by_sequence");
+/// Each attempt that did not finish its task, by its job, task and number, in a frame.
+pub const ATTEMPTS: TableDefinition<AttemptKey, &[u8]> = TableDefinition::new("attempts");
 /// Each blob of a task by its digest and job, in a frame.
 pub const BLOBS: TableDefinition<([u8; 32], u64), &[u8]> = TableDefinition::new("blobs");
 const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32]), ()> = TableDefinition::new("blobs_by_job");
@@ -163,6 +167,11 @@ pub fn write(
                 tables.add_source(blob.job.0, blob.job.0)?;
                 tables.add_blob(blob, &encode(blob))?;
             }
+            RetiredChange::RemoveBlob(job, digest) => tables.remove_blob(job.0, digest.0)?,
+            RetiredChange::AddAttempt(attempt) => {
+                tables.add_source(attempt.lease.job.0, attempt.lease.job.0)?;
+                tables.add_attempt(attempt, &encode(&**attempt))?;
+            }
             RetiredChange::ReuseRows { job, from } => {
                 for source in sources_of(&tables.sources, from.0)? {
                     tables.add_source(job.0, source)?;
@@ -191,7 +200,7 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
         match tables.last_row(job)? {
             Some((sequence, task)) => tables.remove_row(job, sequence, task)?,
-            None if tables.remove_one_blob(job)? => {}
+            None if tables.remove_one_blob(job)? || tables.remove_one_attempt(job)? => {}
             None => drop(tables.garbage.remove(job).map_err(failure)?),
         }
     }
@@ -213,6 +222,9 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     later.into_iter().try_for_each(|id| tables.remove(id))?;
     let is_later = |bytes: &[u8]| decode::<TaskBlob>(bytes).is_ok_and(|blob| blob.recorded.0 > position.head.events);
     tables.blobs.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
+    let is_later =
+        |bytes: &[u8]| decode::<EndedAttempt>(bytes).is_ok_and(|attempt| attempt.recorded.0 > position.head.events);
+    tables.attempts.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
     let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
     let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
     for (job, source) in pairs {
@@ -240,6 +252,7 @@ struct Tables<'t> {
     by_sweep: Table<'t, (u64, &'static str, u64), ()>,
     rows: Table<'t, (u64, u64), &'static [u8]>,
     by_sequence: Table<'t, (u64, u64), u64>,
+    attempts: Table<'t, AttemptKey, &'static [u8]>,
     sources: Table<'t, (u64, u64), ()>,
     users: Table<'t, (u64, u64), ()>,
     garbage: Table<'t, u64, ()>,
@@ -258,6 +271,7 @@ impl<'t> Tables<'t> {
             by_sweep: transaction.open_table(BY_SWEEP).map_err(failure)?,
             rows: transaction.open_table(ROWS).map_err(failure)?,
             by_sequence: transaction.open_table(BY_SEQUENCE).map_err(failure)?,
+            attempts: transaction.open_table(ATTEMPTS).map_err(failure)?,
             sources: transaction.open_table(SOURCES).map_err(failure)?,
             users: transaction.open_table(USERS).map_err(failure)?,
             garbage: transaction.open_table(GARBAGE).map_err(failure)?,
@@ -320,8 +334,23 @@ impl<'t> Tables<'t> {
     fn remove_one_blob(&mut self, job: u64) -> io::Result<bool> {
         let first = self.blobs_by_job.range((job, [0; 32])..=(job, [u8::MAX; 32])).map_err(failure)?.next();
         let Some(digest) = first.transpose().map_err(failure)?.map(|(key, _)| key.value().1) else { return Ok(false) };
+        self.remove_blob(job, digest).map(|()| true)
+    }
+
+    fn remove_blob(&mut self, job: u64, digest: [u8; 32]) -> io::Result<()> {
         self.blobs_by_job.remove((job, digest)).map_err(failure)?;
-        self.blobs.remove((digest, job)).map(|_| true).map_err(failure)
+        self.blobs.remove((digest, job)).map(drop).map_err(failure)
+    }
+
+    fn add_attempt(&mut self, attempt: &EndedAttempt, encoded: &[u8]) -> io::Result<()> {
+        self.attempts.insert(attempt_key(attempt), encoded).map(drop).map_err(failure)
+    }
+
+    /// Returns `false` if the job has no attempts left.
+    fn remove_one_attempt(&mut self, job: u64) -> io::Result<bool> {
+        let first = self.attempts.range((job, 0, 0)..(job + 1, 0, 0)).map_err(failure)?.next();
+        let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
+        self.attempts.remove(key).map(|_| true).map_err(failure)
     }
 
     /// Returns the sequence number and the task of the last row that a job added.
@@ -382,4 +411,8 @@ fn sweep_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<(u64, &str, u64)
 
 fn end_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, u64, u64) {
     (job.project().0, job.ended_at.unwrap_or_default().0, id.0)
+}
+
+fn attempt_key(EndedAttempt { lease, .. }: &EndedAttempt) -> AttemptKey {
+    (lease.job.0, lease.shard, lease.attempt)
 }

@@ -1,9 +1,10 @@
 //! The tasks of a `command` or `python` job, their output files and their values.
 
+pub mod changes;
 pub mod files;
 mod order;
 mod overview;
-mod table;
+pub(super) mod table;
 mod value_page;
 
 use super::blob_request::read_slice;
@@ -25,6 +26,9 @@ use futures::{StreamExt, stream};
 use order::{Filter, Listing, Order};
 use table::TaskTable;
 use value_page::{Cursor, LINGER, ValuePage};
+
+/// Maximum number of earlier attempts that are shown for one task.
+const ATTEMPTS_MAX: usize = 100;
 
 /// Lists the tasks of a job with their results. It has none until it has been planned.
 ///
@@ -67,7 +71,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
-    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX)).await?;
+    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX, ATTEMPTS_MAX)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
 }
 
@@ -78,9 +82,10 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
 
 /// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
 ///
-/// A frame has the task's number (4 bytes), its status (1 byte: 0 if it succeeded, 1 if it failed, 2 if it failed without a
-/// value), whether it printed anything (1 byte), the length of its value (8 bytes), and the value. Numbers are
-/// little-endian. A page may be empty. Ask for the next one for as long as the response has a `Forge-Next-Page-Token`.
+/// A frame covers consecutive tasks. It has the number of the first (4 bytes), their count (4 bytes), their status (1
+/// byte: 0 if they succeeded, 1 if they failed, 2 if they failed without a value, 3 if they were cancelled), whether
+/// they printed anything (1 byte), the length of their values (8 bytes), and the values. Numbers are little-endian. A
+/// page may be empty. Ask for the next one for as long as the response has a `Forge-Next-Page-Token`.
 #[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "jobs",
     params(("id" = String, Path),
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),
@@ -90,7 +95,7 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
     security(("key" = ["jobs:read"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (mut paging, wait) = (PageRequest::parse(&request, &[], false)?, LongPoll::parse(&request)?);
-    let cursor = Cursor { sequence: paging.after.unwrap_or(0), frame_count: paging.moment.unwrap_or(0) };
+    let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let (job, project) = view.find(|world| match request.job(world, &id)? {
         (job, known) if known.submitted.kind == python::KIND => Ok((job, known.project())),
@@ -121,8 +126,8 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, length.into());
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    if let Some(Cursor { sequence, frame_count }) = next {
-        paging.moment = Some(frame_count);
+    if let Some(Cursor { sequence, task_count }) = next {
+        paging.moment = Some(task_count);
         response::set_header(headers, response::NEXT_PAGE_TOKEN, &paging.token(sequence));
     }
     if let Some(wait) = wait {

@@ -15,6 +15,8 @@ use std::collections::BinaryHeap;
 
 /// A page ends early once its tasks' results and parameters add up to this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of earlier attempts that are listed with a task.
+const LISTED_ATTEMPTS_MAX: usize = 3;
 /// Text is compared by this many bytes.
 const KEY_BYTES_MAX: usize = 256;
 
@@ -110,8 +112,8 @@ impl Column {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
                 Some(Key::Number(match *name {
                     "exit_code" => result.exit_code()?.into(),
-                    "duration_ms" => result.duration_ms,
-                    "cpu_ms" => result.cpu_ms,
+                    "duration_ms" => result.duration_ms / entry.row.as_ref()?.batch.count(),
+                    "cpu_ms" => result.cpu_ms / entry.row.as_ref()?.batch.count(),
                     "peak_memory_bytes" => result.sampled_memory_bytes()?,
                     "stdout_bytes" => written(result.stdout),
                     "stderr_bytes" => written(result.stderr),
@@ -211,7 +213,7 @@ impl Listing {
                 return Ok(Filled { has_more: true, ..filled });
             }
             if is_admitted {
-                let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX)?;
+                let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX, LISTED_ATTEMPTS_MAX)?;
                 let parameters =
                     task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
                 bytes += task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();

@@ -9,16 +9,13 @@ use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use crate::storage::blobs::View as BlobView;
 use forge_adapters::Registry;
-use forge_adapters::command::{Parameter, Slice, TaskResult, Tasks};
-use forge_adapters::command::{TreeEntry, manifest};
+use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, ShardIndex};
-use forge_projections::Adapters;
+use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, LeaseId, Phase, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::Job;
-use forge_projections::scheduler::JobWork;
-use forge_projections::{RowOutcome, TaskRow};
+use forge_projections::{Adapters, RowOutcome, TaskRow, World};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -32,10 +29,9 @@ pub struct TaskTable {
     /// Whether no more rows can be added.
     pub is_final: bool,
     /// `None` until the job has been planned.
-    tasks: Option<Tasks>,
-    work: Option<JobWork>,
+    tasks: Option<TaskList>,
     /// The latest attempt of each task that is assigned.
-    leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber)>,
+    leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
 }
 
 impl TaskTable {
@@ -49,42 +45,44 @@ impl TaskTable {
 
     /// Like [`TaskTable::open`], for a request that has already waited for its `view`.
     pub fn in_view(request: &ApiRequest, view: View, id: &str) -> Result<(View, TaskTable), ApiError> {
-        let view = view.fixed();
-        // A retired job is settled, but is not listed as such once it has been put back.
-        let is_settled = |id: JobId| view.read(|world| world.jobs.get(id).is_none() || world.jobs.is_settled(id));
-        let is_final = id.parse().is_ok_and(is_settled);
-        let view = view.with_job(id)?;
-        let table = view.read(|world| {
+        let view = view.fixed().with_job(id)?;
+        let table = TaskTable::of(request, &view, id)?;
+        Ok((view, table))
+    }
+
+    /// Reads a job from a fixed view that has it.
+    pub fn of(request: &ApiRequest, view: &View, id: &str) -> Result<TaskTable, Problem> {
+        view.read(|world| {
             let (id, job) = request.job(world, id)?;
             if job.tasks.is_none() {
                 let detail = format!("job {id} has no tasks, because its kind is `{}`", job.submitted.kind);
                 return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{id}/shards")));
             }
             let grants = world.scheduler.leases().of_job(id);
-            let leases = grants
-                .flat_map(|(agent, grant)| grant.leases().map(move |lease| (lease.shard, (agent, lease.attempt))));
+            let leases = grants.flat_map(|(agent, grant)| {
+                grant.leases().map(move |lease| {
+                    (running_task(world, lease), (agent, lease.attempt, world.scheduler.attempts().phase(lease)))
+                })
+            });
             Ok(TaskTable {
                 id,
                 job: job.clone(),
                 index: EventIndex(world.head.events),
-                is_final,
-                tasks: job.stages.first().and_then(|stage| {
-                    forge_adapters::tasks_of(&job.submitted.kind, &job.submitted.spec, &stage.plan_body)
-                }),
-                work: world.scheduler.work(id).cloned(),
+                is_final: job.ended.is_some(),
+                tasks: forge_adapters::tasks_of(job),
+
                 leases: leases.collect(),
             })
-        })?;
-        Ok((view, table))
+        })
     }
 
     /// Returns the number of tasks, which is 0 until the job has been planned.
     pub fn count(&self) -> u64 {
-        self.tasks.as_ref().map_or(0, Tasks::count)
+        self.tasks.as_ref().map_or(0, TaskList::count)
     }
 
     pub fn parameters(&self) -> &[Parameter] {
-        self.tasks.as_ref().map_or(&[], Tasks::parameters)
+        self.tasks.as_ref().map_or(&[], TaskList::parameters)
     }
 
     /// Runs a query within the node's budget.
@@ -107,6 +105,11 @@ impl TaskTable {
         };
         Ok(work::run(request, Some(project), work).await??)
     }
+}
+
+/// Returns the task that a lease counts as running. In a batch, that is the last, which also gets the logs.
+pub fn running_task(world: &World, lease: LeaseId) -> ShardIndex {
+    world.scheduler.work(lease.job).map_or(lease.shard, |work| work.batch_of(lease.shard).last)
 }
 
 /// A task, and its row if it has finished.
@@ -190,6 +193,17 @@ impl<'a> Rows<'a> {
         self.known(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
+    /// Returns the rows after a sequence number, with one row for all tasks that share it.
+    pub fn stored_after(self, sequence: u64) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
+        let rows = self.reader.stored_rows(
+            self.table.id,
+            if self.table.tasks.is_some() { sequence.saturating_add(1)..u64::MAX } else { 0..0 },
+        );
+        Ok(self
+            .known(rows.map(|rows| Box::new(rows) as _))?
+            .filter(move |row| !matches!(row, Ok(row) if row.sequence <= sequence)))
+    }
+
     /// Drops the rows that the state does not know yet, and fails once the request has been stopped.
     fn known(
         self,
@@ -203,21 +217,21 @@ impl<'a> Rows<'a> {
     }
 
     pub fn state(self, entry: &Entry) -> TaskState {
-        let TaskTable { job, work, leases, .. } = self.table;
+        let TaskTable { job, leases, .. } = self.table;
         match &entry.row {
             Some(row) if row.has_succeeded => TaskState::Succeeded,
+            Some(TaskRow { outcome: RowOutcome::Cancelled, .. }) => TaskState::Cancelled,
             Some(_) => TaskState::Failed,
             None if job.ended.is_some() => TaskState::Cancelled,
             None if leases.contains_key(&entry.task) => TaskState::Running,
-            // Its result has no row until the agent has signed it.
-            None if work.as_ref().is_some_and(|work| work.is_accepted(entry.task)) => TaskState::Running,
             None => TaskState::Queued,
         }
     }
 
     /// Returns the agent and the number of a task's current or last attempt.
     pub fn attempt(self, entry: &Entry) -> Option<(AgentId, AttemptNumber)> {
-        entry.row.as_ref().map(|row| (row.agent, row.attempt)).or_else(|| self.table.leases.get(&entry.task).copied())
+        let running = || self.table.leases.get(&entry.task).map(|(agent, attempt, _)| (*agent, *attempt));
+        entry.row.as_ref().map(|row| (row.agent, row.attempt)).filter(|(_, attempt)| *attempt > 0).or_else(running)
     }
 
     /// Returns a task's value of each of the [`TaskTable::parameters`].
@@ -246,8 +260,9 @@ impl<'a> Rows<'a> {
         entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
     }
 
-    /// Returns a task, with its outputs unless it has more than `outputs_max`.
-    pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
+    /// Returns a task, with its outputs unless it has more than `outputs_max`, and with up to `attempts_max` earlier
+    /// attempts.
+    pub fn task(self, entry: &Entry, outputs_max: usize, attempts_max: usize) -> Result<Task, Problem> {
         let tasks = self.table.tasks.as_ref().ok_or_else(|| Problem::not_found(format!("task {}", entry.task)))?;
         let values = self.values(entry.task)?;
         let mut task = Task::of(tasks, entry.task, values.clone(), entry.row.as_ref());
@@ -255,6 +270,16 @@ impl<'a> Rows<'a> {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
         let (agent, attempt) = self.attempt(entry).map(|(agent, attempt)| (agent.to_string(), attempt)).unzip();
-        Ok(Task { state: self.state(entry), agent, attempt, ..task })
+        if let last @ 1.. = attempt.unwrap_or(AttemptNumber::MAX) - 1 {
+            let job = entry.row.as_ref().map_or(self.table.id, |row| row.job);
+            let ended: io::Result<Vec<_>> =
+                self.reader.attempts(job, entry.task, last).and_then(|ended| ended.take(attempts_max).collect());
+            let known = ended.map_err(retired_problem)?.into_iter().filter(|ended| ended.recorded <= self.table.index);
+            task.earlier_attempts = known.rev().map(Into::into).collect();
+        }
+        let state = self.state(entry);
+        let phase =
+            self.table.leases.get(&entry.task).filter(|_| state == TaskState::Running).map(|(.., phase)| *phase);
+        Ok(Task { state, phase, agent, attempt, ..task })
     }
 }

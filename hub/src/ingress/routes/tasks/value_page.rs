@@ -1,10 +1,10 @@
-//! A page of the values of a Python job: one binary frame for each finished task, in order of completion.
+//! A page of the values of a Python job: one binary frame for each stored row, in order of completion.
 
 use super::table::{Entry, Rows};
 use forge_adapters::command::{Slice, TaskValue};
 use forge_api::Problem;
 use forge_event::{DurationMs, JobId};
-use forge_projections::World;
+use forge_projections::{RowOutcome, World};
 
 /// A page ends once it has this many frames, or this many bytes.
 const FRAMES_MAX: u64 = 16_384;
@@ -21,6 +21,7 @@ enum Status {
     Succeeded = 0,
     FailedWithValue = 1,
     FailedWithoutValue = 2,
+    Cancelled = 3,
 }
 
 /// What a client has received so far.
@@ -28,7 +29,7 @@ enum Status {
 pub struct Cursor {
     /// The sequence number of the last row. They start at 1.
     pub sequence: u64,
-    pub frame_count: u64,
+    pub task_count: u64,
 }
 
 impl Cursor {
@@ -46,12 +47,14 @@ impl Cursor {
     /// Counts the finished tasks that have not been sent, and the unfinished ones. Returns `None` if the job can get no
     /// more rows.
     fn backlog(self, id: JobId, world: &World) -> Option<(u64, u64)> {
-        let job = world.jobs.get(id).filter(|_| !world.jobs.is_settled(id))?;
+        let job = world.jobs.get(id).filter(|job| job.ended.is_none())?;
         if job.stages.is_empty() {
             return Some((0, u64::MAX));
         }
-        let finished = job.succeeded_task_count + job.failed_task_count;
-        Some((finished.saturating_sub(self.frame_count), job.shard_count - finished))
+        Some((
+            job.folded_count.saturating_sub(self.task_count),
+            job.shard_count - job.folded_count + u64::from(job.accepts_tasks),
+        ))
     }
 }
 
@@ -68,22 +71,24 @@ impl ValuePage {
     pub fn read(rows: Rows<'_>, after: Cursor) -> Result<ValuePage, Problem> {
         let (mut frames, mut streamed, mut cursor) = (Vec::new(), None, after);
         let mut can_continue = !rows.table.is_final;
-        for (count, row) in (0..).zip(rows.by_completion(after.sequence.saturating_add(1)..u64::MAX, false)?) {
+        for (count, row) in (0..).zip(rows.stored_after(after.sequence)?) {
             if count == FRAMES_MAX || frames.len() >= PAGE_BYTES_MAX || streamed.is_some() {
                 can_continue = true;
                 break;
             }
             let row = row?;
-            cursor = Cursor { sequence: row.sequence, frame_count: cursor.frame_count.saturating_add(1) };
-            let (task, has_succeeded) = (row.task, row.has_succeeded);
+            cursor = Cursor { sequence: row.sequence, task_count: cursor.task_count.saturating_add(row.batch.count()) };
+            let (batch, has_succeeded, is_cancelled) =
+                (row.batch, row.has_succeeded, row.outcome == RowOutcome::Cancelled);
             let result = Entry::from(row).result().unwrap_or_default();
             let status = match &result.value {
+                None if is_cancelled => Status::Cancelled,
                 None => Status::FailedWithoutValue,
                 Some(_) if has_succeeded => Status::Succeeded,
                 Some(_) => Status::FailedWithValue,
             };
             let has_printed = result.stdout.iter().chain(&result.stderr).any(|log| log.written_bytes() > 0);
-            frames.extend(task.to_le_bytes());
+            frames.extend([batch.first, batch.count() as u32].map(u32::to_le_bytes).as_flattened());
             frames.extend([status as u8, has_printed.into()]);
             frames.extend(result.value.as_ref().map_or(0, TaskValue::bytes).to_le_bytes());
             match result.value {
@@ -94,7 +99,8 @@ impl ValuePage {
             }
         }
         // The last value need not wait for the job's end, which takes further commits.
-        let has_all = rows.table.count() > 0 && cursor.frame_count >= rows.table.count();
+        let has_all =
+            !rows.table.job.accepts_tasks && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
         Ok(ValuePage { frames, streamed, next: (can_continue && !has_all).then_some(cursor) })
     }
 }

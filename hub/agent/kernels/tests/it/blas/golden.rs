@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// Returns each stage's plan, last payload, last result and accumulator in hex, followed by the result document.
 fn stage_encodings(spec: Value, blobs: &MemoryBlobs) -> String {
-    let adapter = Registry.newest("blas").expect("the kind is known");
+    let adapter = Registry.newest("blas").and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     let mut lines = Vec::new();

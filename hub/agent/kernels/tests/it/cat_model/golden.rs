@@ -17,7 +17,7 @@ fn encodings() -> String {
     let mut spec = base_spec();
     (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(null), json!("H10"));
     let job = Job::new(TRACKS, EXPOSURE, spec);
-    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let adapter = Registry.newest("cat_model").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, Some(5)).expect("valid spec").spec;
     let hints = PlanHints { shard_cells: Some(5), slots: 1 };
     let mut text = String::from_utf8(spec.clone()).expect("canonical JSON is UTF-8") + "\n";

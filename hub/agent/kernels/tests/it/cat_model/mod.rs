@@ -44,7 +44,7 @@ impl Job {
     }
 
     fn bench(&self, groupings: &[Option<u64>]) -> TestJob<'_> {
-        let adapter = Registry.newest("cat_model").expect("a built-in kind");
+        let adapter = Registry.newest("cat_model").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
         let (spec, groupings) = (self.spec.clone(), groupings.to_vec());
         TestJob { adapter, spec, groupings, blobs: &self.blobs, run: &kernel::run }
     }

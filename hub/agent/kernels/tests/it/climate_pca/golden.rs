@@ -15,7 +15,7 @@ use forge_conformance::MemoryBlobs;
 use forge_event::Digest;
 use forge_event::digest::hex;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_projections::adapter::Adapter;
+use forge_projections::adapter::{Adapter, Reducer};
 use serde_json::json;
 
 #[test]

@@ -17,12 +17,12 @@ use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo as kernel;
 use forge_kernels::monte_carlo::draws::Draws;
 use forge_kernels::monte_carlo::evaluator::Evaluator;
-use forge_projections::adapter::{Adapter, Adapters, JobProgress, PlanHints};
+use forge_projections::adapter::{Adapters, JobProgress, PlanHints, Reducer};
 use serde_json::Value;
 
-fn adapter() -> &'static dyn Adapter {
+fn adapter() -> &'static dyn Reducer {
     static REGISTRY: Registry = Registry;
-    REGISTRY.newest("monte_carlo").expect("built-in kind")
+    REGISTRY.newest("monte_carlo").and_then(|adapter| adapter.reducer()).expect("built-in kind")
 }
 
 /// Runs a job and returns its result document, its summary and its first shard's payload.

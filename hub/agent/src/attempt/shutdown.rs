@@ -1,0 +1,84 @@
+//! What an agent's shutdown means for its tasks.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A program that exits this soon after the agent was signalled is assumed to have been signalled too.
+const COINCIDENCE: Duration = Duration::from_secs(2);
+/// Programs are killed this long before the agent stops, so that their logs can be delivered.
+const DELIVERY_TIME: Duration = Duration::from_secs(1);
+
+/// How far an agent has got with shutting down. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Shutdown(Arc<Mutex<Option<Drain>>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Drain {
+    since: Instant,
+    stop_at: Option<Instant>,
+    signalled_at: Option<Instant>,
+    is_evicting: bool,
+}
+
+impl Shutdown {
+    fn drain(&self) -> MutexGuard<'_, Option<Drain>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the agent takes no more work, and will be gone at `stop_at`. Only the first call counts.
+    pub fn begin(&self, now: Instant, stop_at: Option<Instant>, is_signalled: bool) {
+        self.drain().get_or_insert(Drain {
+            since: now,
+            stop_at,
+            signalled_at: is_signalled.then_some(now),
+            is_evicting: false,
+        });
+    }
+
+    /// Records a signal to an agent that is draining already, upon which all of its tasks have to stop.
+    pub fn evict(&self, now: Instant) {
+        if let Some(drain) = &mut *self.drain() {
+            (drain.signalled_at, drain.is_evicting) = (Some(now), true);
+        }
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.drain().is_some()
+    }
+
+    /// Returns whether a program that ended at this time may have done so because of the agent's signal.
+    pub(super) fn coincides_with(&self, ended: Instant) -> bool {
+        self.drain().and_then(|drain| drain.signalled_at).is_some_and(|at| ended < at + COINCIDENCE)
+    }
+
+    /// Once a task is due for SIGTERM, returns how long the agent can wait for it.
+    ///
+    /// One that can checkpoint is due at once. Any other gets at least half of the drain to finish in.
+    pub(super) fn stop_within(&self, now: Instant, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
+        let drain = (*self.drain())?;
+        let left = drain.stop_at.map_or(Duration::MAX, |at| at.saturating_duration_since(now + DELIVERY_TIME));
+        (can_checkpoint || drain.is_evicting || left <= grace_period.min(now - drain.since)).then_some(left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_is_signalled_a_grace_period_before_its_agent_stops() {
+        let (shutdown, start, s) = (Shutdown::default(), Instant::now(), Duration::from_secs);
+        assert_eq!(shutdown.stop_within(start, s(10), true), None);
+        shutdown.begin(start, Some(start + s(61)), false);
+        let due = |grace, can_checkpoint| {
+            (0..).find(|at| shutdown.stop_within(start + s(*at), s(grace), can_checkpoint).is_some())
+        };
+        assert_eq!([due(10, true), due(10, false), due(600, false)], [0, 50, 30].map(Some));
+        assert!(!shutdown.coincides_with(start), "nobody has sent a signal");
+        shutdown.evict(start);
+        assert_eq!(
+            (due(10, false), shutdown.coincides_with(start + s(1)), shutdown.coincides_with(start + s(3))),
+            (Some(0), true, false)
+        );
+    }
+}

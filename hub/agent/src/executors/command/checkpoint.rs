@@ -1,0 +1,51 @@
+//! Uploads the state of a program that has asked for a checkpoint.
+
+use super::outputs::{self, Found};
+use crate::attempt::Attempt;
+use crate::blobs::is_refusal;
+use crate::machine::disk;
+use crate::runner::{Workspace, tree};
+use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
+use forge_event::Digest;
+use forge_projections::adapter::Fault;
+use std::os::unix::fs::FileExt;
+
+/// Stores the checkpoint paths and the outputs so far. Returns [`Outcome::Checkpointed`], or why the task fails.
+///
+/// # Errors
+/// If the agent's disk fails, or the task is cancelled.
+pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -> Result<Outcome, Fault> {
+    let patterns = [&invocation.checkpoint[..], &invocation.outputs].concat();
+    // Without its state, the program would start over for ever.
+    let found = match outputs::collect(workspace, &patterns, &invocation.checkpoint)? {
+        (found, None) => found,
+        (_, Some(problem)) => return Ok(problem),
+    };
+    let mut entries = Vec::new();
+    for file in &found {
+        let (mut entry, mut hasher) = (file.entry.clone(), blake3::Hasher::new());
+        for part in contents(workspace, file) {
+            hasher.update(&part?);
+        }
+        if let EntryKind::File { digest, .. } = &mut entry.kind {
+            *digest = Digest(hasher.finalize().into());
+        }
+        entries.push(entry);
+    }
+    let blobs =
+        attempt.blobs().ok_or_else(|| Fault::new("blob-not-granted", "the task cannot upload its checkpoint"))?;
+    let parts = found.iter().flat_map(|file| contents(workspace, file));
+    let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries))]))?;
+    match blobs.deliver(&digest, &upload) {
+        Err(fault) if is_refusal(&fault) => Ok(Outcome::NotStored(fault.detail)),
+        delivered => delivered.map(|()| Outcome::Checkpointed(digest)),
+    }
+}
+
+fn contents(workspace: &Workspace, file: &Found) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+    disk::split(0..file.entry.bytes()).map(move |part| {
+        let (path, mut bytes) = (file.source.as_deref().unwrap_or_default(), vec![0; (part.end - part.start) as usize]);
+        let read = tree::open_file(workspace.work(), path).and_then(|file| file.read_exact_at(&mut bytes, part.start));
+        read.map(|()| bytes).map_err(|error| Fault::new("scratch-unreadable", format!("cannot read `{path}`: {error}")))
+    })
+}

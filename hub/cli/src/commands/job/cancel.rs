@@ -1,0 +1,105 @@
+//! `forge job cancel`: jobs by name or by filter, and single tasks.
+
+use super::filters::Filters;
+use crate::jobs::{job_output, sweep};
+use crate::session::{Session, ids};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::join;
+use crate::terminal::prompt::{confirm, is_interactive};
+use clap::Args;
+use forge_api::job::{Job, JobState};
+use forge_api::readable::counted;
+use forge_api::requests::ReasonRequest;
+use forge_client::{Body, Request};
+use forge_event::ShardId;
+use forge_event::limits::CANCELLED_TASKS_MAX;
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeMap;
+
+/// Number of jobs that are cancelled concurrently.
+const REQUESTS_MAX: usize = 8;
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge job cancel last
+  forge job cancel j1842.17            one task; the others go on
+  forge job cancel last --task 3,17
+  forge job cancel --label run=7       all active jobs that have this label")]
+pub struct Cancel {
+    /// Job, task or sweep IDs, name prefixes, or `last`
+    #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]
+    ids: Vec<String>,
+    /// Cancel only these tasks of the job (comma-separated)
+    #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["Filters", "reason"])]
+    task: Vec<u32>,
+    /// Reason to record in the log
+    #[arg(long)]
+    reason: Option<String>,
+    #[command(flatten)]
+    filters: Filters,
+}
+
+pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }: Cancel) -> CommandResult {
+    let client = &session.client;
+    if let [id] = &names[..]
+        && ids::is_sweep(id)
+        && task.is_empty()
+    {
+        return sweep::transition(session, id, "cancel", reason).await;
+    }
+    // For each job, its tasks to cancel, or `None` for all of it.
+    let mut targets: BTreeMap<String, Option<Vec<u32>>> = BTreeMap::new();
+    for name in sweep::expand(client, &names).await? {
+        let id = ids::job_or_shard(client, &name).await?;
+        let (job, tasks) = id
+            .parse()
+            .map_or((id, task.clone()), |ShardId { job, shard }| (job.to_string(), [&task[..], &[shard]].concat()));
+        match targets.entry(job).or_insert(Some(Vec::new())) {
+            Some(known) if !tasks.is_empty() => known.extend(tasks),
+            whole => *whole = None,
+        }
+    }
+    if names.is_empty() {
+        let active = join(JobState::ALL.iter().filter(|state| !state.is_final()), ",", ToString::to_string);
+        let jobs = client.list::<Job>(&filters.or_in_states(active).apply("/v1/jobs")?, usize::MAX).await?.data;
+        targets.extend(jobs.iter().filter(|job| !job.state.is_final()).map(|job| (job.id.clone(), None)));
+    }
+    if is_interactive(session.global.yes) && !targets.is_empty() {
+        confirm(false, &format!("Cancel {}", describe(session, &targets).await?))?;
+    }
+    let (body, is_single) = (ReasonRequest { reason }, targets.len() == 1 && !names.is_empty());
+    let cancel = async |(id, tasks): (&String, &Option<Vec<u32>>)| -> Result<Body<Job>, Failure> {
+        let requests = match tasks {
+            None => vec![Request::post(format!("/v1/jobs/{id}/cancel"), &body)],
+            Some(tasks) => tasks
+                .chunks(CANCELLED_TASKS_MAX as usize)
+                .map(|tasks| Request::post(format!("/v1/jobs/{id}/tasks/cancel"), &serde_json::json!({"tasks": tasks})))
+                .collect(),
+        };
+        let mut outcome = Ok(());
+        for request in requests {
+            outcome = outcome.and(client.send(request).await.map(drop));
+        }
+        let job: Body<Job> = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+        // Of many jobs, some may finish in the meantime.
+        if is_single || !job.state.is_final() {
+            outcome?;
+        }
+        Ok(job)
+    };
+    let jobs: Vec<_> = futures::stream::iter(&targets).map(cancel).buffered(REQUESTS_MAX).try_collect().await?;
+    if is_single {
+        job_output::print(session, &jobs[0]);
+    } else {
+        let as_of_index = jobs.iter().map(|job| job.updated_index).max().unwrap_or(0);
+        job_output::print_list(session, &forge_api::page::Page { data: jobs, next_page_token: None, as_of_index });
+    }
+    Ok(0)
+}
+
+async fn describe(session: &Session, targets: &BTreeMap<String, Option<Vec<u32>>>) -> Result<String, Failure> {
+    let [(id, tasks)] = Vec::from_iter(targets)[..] else { return Ok(counted(targets.len() as u64, "job")) };
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let tasks = join(tasks, "", |tasks| format!("{} of ", counted(tasks.len() as u64, "task")));
+    Ok(format!("{tasks}{id}{} ({}, {})", join(&job.name, "", |name| format!(" \"{name}\"")), job.kind, job.state))
+}

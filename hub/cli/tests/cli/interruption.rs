@@ -1,0 +1,163 @@
+//! Tasks that are preempted, checkpointed or cancelled, and jobs that change while they run.
+
+use super::run::{forge, start};
+use super::*;
+use serde_json::json;
+
+/// Starts a hub without agents, and returns a function that starts one with these options.
+fn fleet(home: &Home) -> (Running, impl Fn(&[&str]) -> Running) {
+    std::fs::create_dir(home.path("project")).expect("a folder");
+    let mut hub = home.start_dev(0);
+    hub.line();
+    home.json(&["provider", "create", "spot"]);
+    home.json(&["project", "allow", "demo", "spot"]);
+    let token = home.json(&["agents", "invite", "--provider", "spot", "--reusable"])["token"].take();
+    (hub, move |options: &[&str]| {
+        let common = [
+            "agent",
+            "run",
+            "--token",
+            token.as_str().expect("a token"),
+            "--cpus",
+            "2",
+            "--allow-commands",
+            "demo",
+            "--allow-unconfined",
+            "--kind",
+            "command",
+        ];
+        home.start(&[&common, options].concat())
+    })
+}
+
+fn submit(home: &Home, options: &str, script: &str) -> String {
+    forge(home, &format!("run --detach -o id {options}"), script).with(0).stdout.trim().into()
+}
+
+fn column(home: &Home, pointer: &str) -> Value {
+    let tasks = home.json(&["job", "result", "last"])["data"].take();
+    tasks.as_array().expect("a list").iter().map(|task| task.pointer(pointer).cloned().unwrap_or_default()).collect()
+}
+
+fn await_log(home: &Home, id: &str, text: &str) {
+    home.wait_for(&["job", "logs", id], text, |lines| lines.to_string().contains(text));
+}
+
+#[test]
+fn checkpointing_program_outlives_its_agents() {
+    let (steps, lifetime) = if forge_test_support::is_full() { (600, "60s") } else { (7, "8s") };
+    let home = Home::new();
+    let (_hub, start_agent) = fleet(&home);
+    // SIGTERM ends the outer shell at once, and interrupts a step.
+    let script = format!(
+        "(trap 'echo $n > saved/n; exit 85' TERM; n=$(cat saved/n || echo 0); \
+         while [ $n -lt {steps} ]; do sleep 1 && echo $((n += 1)); done); exit $?"
+    );
+    submit(&home, "--allow-wait --max-attempts 1 --checkpoint saved/n --stdout steps", &script);
+    let mut agent_count = 0;
+    while column(&home, "/finished_at")[0].is_null() {
+        agent_count += 1;
+        assert!(agent_count < 30, "no progress: {}", column(&home, ""));
+        start_agent(&["--time-limit", lifetime, "--drain-timeout", "2500ms", "--exit-when-idle", "1s"])
+            .child
+            .wait()
+            .expect("the agent exits");
+    }
+    forge(&home, "job wait last", "").with(0);
+    forge(&home, "job result last --save .", "").with(0);
+    let printed = std::fs::read_to_string(home.path("project/steps")).expect("the output");
+    assert_eq!(Vec::from_iter(printed.lines()), Vec::from_iter((1..=steps).map(|step| step.to_string())));
+    let spent: f64 = home.json(&["job", "show", "last"])["credits"]["spent"]
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .expect("an amount");
+    println!("{steps} s of work took {:.1} s on {agent_count} agents", spent * 100.0);
+    assert!(agent_count > 1, "the program was never interrupted");
+}
+
+#[test]
+fn task_that_exits_with_0_when_its_agent_is_stopped_runs_again() {
+    let home = Home::new();
+    let (_hub, start_agent) = fleet(&home);
+    let agent = start_agent(&["--drain-timeout", "6s"]);
+    let job = submit(
+        &home,
+        "--allow-wait --max-attempts 1",
+        "trap 'echo stopping; exit 0' TERM; echo started; [ $FORGE_ATTEMPT = 2 ] || sleep 600",
+    );
+    await_log(&home, &job, "started");
+    assert_eq!(agent.stop_with("-TERM"), Some(0));
+    assert_eq!(
+        [column(&home, "/state"), column(&home, "/earlier_attempts/0/reason")],
+        [json!(["queued"]), json!(["preempted"])]
+    );
+    let _agent = start_agent(&[]);
+    forge(&home, "job wait last", "").with(0);
+    assert_eq!(
+        home.run(&["job", "logs", &format!("{job}.0.1")]).with(0).and_error("shutting down").stdout,
+        "started\nstopping\n"
+    );
+}
+
+#[test]
+fn time_limit_sends_sigterm_and_then_sigkill() {
+    let (home, _dev) = start(&[]);
+    forge(
+        &home,
+        "run --time-limit 2s --grace-period 2s --output state",
+        "trap 'echo saved > state' TERM; while :; do sleep 600; done",
+    )
+    .with(124);
+    assert_eq!(std::fs::read_to_string(home.path("project/state")).expect("the output"), "saved\n");
+}
+
+#[test]
+fn old_checkpoints_do_not_use_up_the_quota() {
+    let (home, _dev) = start(&[]);
+    forge(&home, "project quota demo --blob-bytes 1e6", "").with(0);
+    let script =
+        "echo . >> count; head -c 400000 /dev/urandom > state; [ $FORGE_ATTEMPT = 6 ] || exit 85; wc -l < count";
+    assert_eq!(forge(&home, "run --checkpoint state --checkpoint count", script).with(0).stdout, "6\n");
+    forge(&home, "run --each n=1 --retries 2 --output big", "echo ran; head -c 2000000 /dev/urandom > big").with(3);
+    assert_eq!(
+        ["/cause", "/attempt", "/stdout_bytes"].map(|field| column(&home, field)),
+        [json!(["quota_exceeded"]), json!([1]), json!([4])]
+    );
+}
+
+#[test]
+fn cancelled_task_leaves_its_log_and_the_others_go_on() {
+    let (home, _dev) = start(&[]);
+    let script = "trap 'echo cleaning up; exit 0' TERM; echo started; sleep $FORGE_PARAM_s";
+    let job = submit(&home, "--each s=600,600,0 --max-concurrency 1", script);
+    home.wait_for(&["job", "result", &job], "a phase", |tasks| tasks["data"][0]["phase"] == "running");
+    assert_eq!(column(&home, "/state"), json!(["running", "queued", "queued"]));
+    forge(&home, "job cancel last --task 0,1", "").with(0);
+    forge(&home, "job wait last", "").with(4);
+    assert_eq!(column(&home, "/state"), json!(["cancelled", "cancelled", "succeeded"]));
+    await_log(&home, &job, "cleaning up");
+
+    let jobs = ["a", "a", "b"].map(|run| submit(&home, &format!("--each s=600 --label run={run}"), script));
+    forge(&home, "job cancel --label run=a", "").with(0);
+    assert_eq!(jobs.map(|job| home.json(&["job", "show", &job])["state"] == "cancelled"), [true, true, false]);
+}
+
+#[test]
+fn open_job_takes_tasks_with_their_own_files_and_resources() {
+    let (home, _dev) = start(&[("later", "text\n"), ("sizes.csv", "ram,limit\n64MiB,1h\n128MiB,1s\n")]);
+    submit(&home, "--open --each n=7 --retries 1 --output out", "echo $FORGE_PARAM_n > out");
+    let add = "run --job last --each sizes.csv --memory {ram} --time-limit {limit} --input later --output out{task}";
+    forge(&home, add, "sleep 2; cp later out$FORGE_TASK").with(0);
+    forge(&home, "run --job last --retries 5", "true").with(2).and_error("the job's options");
+    forge(&home, "run --job last --each ram=4 --memory {ram}", "true").with(2).and_error("4GiB");
+    forge(&home, "job close last", "").with(0);
+    forge(&home, "run --job last", "true").with(7);
+    forge(&home, "job wait last", "").with(3);
+    assert_eq!(column(&home, "/params/n"), json!(["7", "", ""]));
+    assert_eq!(column(&home, "/memory_limit_bytes"), json!([1 << 30, 64 << 20, 128 << 20]));
+    assert_eq!(column(&home, "/outputs/0/saved_path"), json!(["0/out", "out1", null]));
+    assert_eq!(
+        [column(&home, "/cause"), column(&home, "/attempt")],
+        [json!([null, null, "timeout"]), json!([1, 1, 2])]
+    );
+}

@@ -1,0 +1,51 @@
+"""Each call has its own outcome, whatever its batch. Jobs can gain and lose calls while they run."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+from cluster import wait_until
+
+from forge_hub import Client, ConflictError, JobCancelledError
+
+
+def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
+    def attempt(n: int) -> tuple[int, int]:
+        if n % 50 == 7 and os.environ["FORGE_ATTEMPT"] == "1":
+            raise OSError("flaky")
+        return int(os.environ["FORGE_TASK"]), int(os.environ["FORGE_ATTEMPT"])
+
+    job = hub.map_async(attempt, range(1000), batch_size=25, retries=1, logs=False)
+    assert job.result() == [(n, 2 if n % 50 == 7 else 1) for n in range(1000)]
+    tasks = job.tasks()
+    assert [task.params["item"] for task in tasks] == [str(n) for n in range(1000)]
+    assert [earlier["detail"] for earlier in tasks[957].earlier_attempts] == ["raised OSError: flaky"]
+    assert "OSError: flaky" in tasks[957].log("stderr", attempt=1)
+
+
+def test_calls_behind_a_slow_one_do_not_wait_for_it(hub: Client) -> None:
+    job = hub.map_async(time.sleep, [600 if n == 503 else 0 for n in range(1000)], batch_size=100)
+    wait_until(lambda: job.status()["tasks"]["succeeded"] > 900 and job.tasks()[504].state == "succeeded")
+    job.cancel_tasks([503])
+    values = job.result(return_exceptions=True)
+    assert {n: type(value) for n, value in enumerate(values) if value is not None} == {503: JobCancelledError}
+
+
+def test_open_job_yields_the_calls_that_are_added(hub: Client) -> None:
+    job = hub.map_async(abs, [-1], open=True)
+    for position, value in job.as_completed():
+        if value < 8:
+            assert hub.add(job, lambda n: 2 * n, [value]) == range(position + 1, position + 2)
+        else:
+            job.close()
+    assert job.result() == hub.job(job.id).result() == [1, 2, 4, 8]
+    with pytest.raises(ConflictError):
+        hub.add(job, abs, [1])
+
+
+def test_open_job_takes_commands(hub: Client) -> None:
+    job = hub.run("echo first", open=True)
+    hub.run("echo {ram}", each={"ram": ["64MiB"]}, memory="{ram}", job=job)
+    assert [task.log() for task in job.close().result()] == ["first\n", "64MiB\n"]

@@ -1,0 +1,47 @@
+//! The state that a program has saved, as one blob: the contents of its files, an index, and the offset of that.
+//!
+//! A program asks for a checkpoint by exiting with [`EXIT_CODE`], as in HTCondor's "Self-Checkpointing Applications".
+//! Its files are then known to be complete, which they may not be at any other time.
+
+use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX};
+use crate::encoding;
+use alloc::vec::Vec;
+use forge_event::{Digest, LeaseId};
+use forge_projections::adapter::{Blobs, EntryKind, Fault, TreeEntry};
+use serde::{Deserialize, Serialize};
+
+/// The exit code that means "my state is saved; start me again".
+pub const EXIT_CODE: u8 = 85;
+
+#[derive(Serialize, Deserialize)]
+struct Index {
+    /// Makes the blob unique, so that it can be deleted as soon as its task is done with it.
+    lease: LeaseId,
+    #[serde(deserialize_with = "encoding::at_most::<_, _, TREE_ENTRIES_MAX>")]
+    entries: Vec<TreeEntry>,
+}
+
+/// Returns what follows the contents of these entries.
+pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
+    let offset: u64 = entries.iter().map(TreeEntry::bytes).sum();
+    [encoding::encode(&Index { lease, entries }), offset.to_le_bytes().into()].concat()
+}
+
+/// Returns the entries of a checkpoint, whose paths have yet to be validated.
+pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
+    let invalid = || Fault::new("bad-checkpoint", alloc::format!("blob {digest} is not a checkpoint"));
+    let (end, mut offset) = (blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?, [0; 8]);
+    blobs.read(digest, end, &mut offset)?;
+    let length =
+        end.checked_sub(u64::from_le_bytes(offset)).filter(|length| *length <= TREE_BYTES_MAX).ok_or_else(invalid)?;
+    let mut index = alloc::vec![0; length as usize];
+    blobs.read(digest, end - length, &mut index)?;
+    let (Index { mut entries, .. }, mut next) = (encoding::decode(&index).ok_or_else(invalid)?, 0u64);
+    for entry in &mut entries {
+        if let EntryKind::File { stored, .. } = &mut entry.kind {
+            (stored.digest, stored.offset) = (*digest, next);
+            next = next.saturating_add(stored.bytes);
+        }
+    }
+    if next == end - length { Ok(entries) } else { Err(invalid()) }
+}

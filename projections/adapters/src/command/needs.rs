@@ -1,0 +1,51 @@
+//! The resources that a task can take from one of its parameters.
+
+use super::options::TIME_LIMIT_MAX;
+use crate::fields::duration;
+use bytesize::ByteSize;
+use forge_event::limits::SLOTS_MAX;
+
+/// Maximum encoded size of these columns, which are part of an event.
+pub(super) const NEEDS_BYTES_MAX: usize = 40 << 10;
+
+/// How to read one column.
+pub(super) struct Need {
+    pub pointer: &'static str,
+    pub fix: &'static str,
+    /// Returns a value in the unit of its field of `TaskNeeds`, rounded up.
+    pub parse: fn(&str) -> Option<u32>,
+}
+
+pub(super) const CORES: Need = Need {
+    pointer: "/spec/cpus_from",
+    fix: "give every row a whole number of cores, such as 4",
+    parse: |text| text.parse().ok().filter(|cores| (1..=SLOTS_MAX).contains(cores)),
+};
+
+pub(super) const MEMORY: Need = Need {
+    pointer: "/spec/memory_from",
+    fix: "give every row a size of at least 1MB, such as 4GiB",
+    parse: |text| {
+        text.parse::<ByteSize>()
+            .ok()
+            .filter(|size| *size >= ByteSize::mb(1))?
+            .as_u64()
+            .div_ceil(1 << 20)
+            .try_into()
+            .ok()
+    },
+};
+
+pub(super) const TIME_LIMIT: Need = Need {
+    pointer: "/spec/time_limit_from",
+    fix: "give every row a duration with one unit, such as 90m, and of at most 30d",
+    parse: |text| {
+        duration::parse(text)
+            .ok()
+            .filter(|limit| (1..=TIME_LIMIT_MAX.0).contains(&limit.0))?
+            .0
+            .div_ceil(1000)
+            .try_into()
+            .ok()
+    },
+};

@@ -1,0 +1,73 @@
+//! Resources that each task takes from its row. The rules cannot read tables, so these columns are part of the plan.
+
+use alloc::vec::Vec;
+use forge_event::ShardIndex;
+use serde::{Deserialize, Serialize};
+
+/// The columns that replace a job's own settings.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskNeeds {
+    pub cores: Option<Column>,
+    pub memory_mib: Option<Column>,
+    pub time_limit_s: Option<Column>,
+}
+
+impl TaskNeeds {
+    pub fn columns(&self) -> impl Iterator<Item = &Column> {
+        self.cores.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
+    }
+
+    /// Returns how many consecutive tasks, starting with this one, are known to need the same.
+    pub fn alike_count(&self, task: ShardIndex) -> u64 {
+        self.columns().map(|column| column.run_of(task).1).min().unwrap_or(u64::MAX)
+    }
+}
+
+/// A number for each row of one axis of a grid.
+///
+/// # Examples
+/// ```
+/// use forge_projections::adapter::Column;
+///
+/// // Three rows, each of which is combined with the two rows of a later axis.
+/// let cores = Column::new(2, [1, 1, 8]);
+/// assert_eq!([0, 3, 4, 5, 6].map(|task| cores.of(task)), [1, 1, 8, 8, 1]);
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Column {
+    /// The number of consecutive tasks that have the same row.
+    stride: u32,
+    /// Runs of equal rows: the number of rows up to the end of the run, and their value. Never empty.
+    runs: Vec<(u32, u32)>,
+}
+
+impl Column {
+    /// # Panics
+    /// If there are no rows, or the stride is 0.
+    pub fn new(stride: u32, rows: impl IntoIterator<Item = u32>) -> Column {
+        let mut runs: Vec<(u32, u32)> = Vec::new();
+        for (end, value) in (1..).zip(rows) {
+            runs.pop_if(|last| last.1 == value);
+            runs.push((end, value));
+        }
+        assert!(stride > 0 && !runs.is_empty(), "a column has a value for every task");
+        Column { stride, runs }
+    }
+
+    /// Returns the value of a task, which counts from 0 within its plan.
+    pub fn of(&self, task: ShardIndex) -> u32 {
+        self.run_of(task).0
+    }
+
+    /// Returns a task that has the highest value.
+    pub fn largest_task(&self) -> ShardIndex {
+        self.runs.iter().max_by_key(|(_, value)| value).map_or(0, |(end, _)| (end - 1) * self.stride)
+    }
+
+    /// Returns a task's value, and the number of tasks from it to the end of its run.
+    fn run_of(&self, task: ShardIndex) -> (u32, u64) {
+        let row = task / self.stride % self.runs[self.runs.len() - 1].0;
+        let (end, value) = self.runs[self.runs.partition_point(|(end, _)| *end <= row)];
+        (value, u64::from(end - row) * u64::from(self.stride) - u64::from(task % self.stride))
+    }
+}

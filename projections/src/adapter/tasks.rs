@@ -1,0 +1,72 @@
+//! The part of an adapter for shards that are *tasks*: runs of the client's own program, each with an outcome of its
+//! own.
+
+use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, TaskNeeds, TreeEntry};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::{Digest, DurationMs, ShardIndex};
+
+/// A kind whose results are kept as a table, with a [`TaskRow`](crate::TaskRow) for each task.
+pub trait TaskAdapter: Adapter {
+    /// Returns whether a job can read the output files of its dependencies.
+    fn accepts_files(&self) -> bool {
+        false
+    }
+
+    /// Like [`Adapter::plan`], for a job whose dependencies provide `files`. The job holds their blobs.
+    ///
+    /// # Errors
+    /// The job fails with this fault.
+    fn plan_with_files(&self, spec: &[u8], _files: &[TreeEntry], blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        self.plan(&JobProgress::new(spec), PlanHints::default(), blobs)
+    }
+
+    /// Returns a plan for the same tasks, in a job in which the first of them has the number `first`.
+    fn renumber(&self, plan: &[u8], _first: ShardIndex) -> Vec<u8> {
+        plan.to_vec()
+    }
+
+    /// Returns the memory requirement of a job whose client states none, or 0 if [`Adapter::shard_resources`] suffices.
+    fn default_memory_bytes(&self, _spec: &[u8]) -> u64 {
+        0
+    }
+
+    /// Returns the resources that differ between the tasks of a plan.
+    fn needs(&self, _plan: &[u8]) -> TaskNeeds {
+        TaskNeeds::default()
+    }
+
+    /// Splits a result that has passed [`Adapter::check_result`] into the outcomes of the tasks that the attempt
+    /// started, in order. There is at least one.
+    fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome>;
+
+    /// Returns the result document of a job whose tasks have all succeeded.
+    fn document(&self, task_count: u64) -> Vec<u8>;
+}
+
+/// How a task's program ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TaskVerdict {
+    Succeeded,
+    /// It failed in a way that another run might not.
+    Failed,
+    OutOfMemory,
+    /// The hub refused to store its outputs, and would do so again.
+    Refused,
+    /// Its agent was shutting down.
+    Preempted,
+    /// It saved its state in this blob, and wants to go on.
+    Checkpointed(Digest),
+}
+
+/// What became of consecutive tasks of one attempt.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TaskOutcome {
+    /// At least 1.
+    pub count: u32,
+    pub verdict: TaskVerdict,
+    /// How long they ran in all, according to their agent.
+    pub duration: DurationMs,
+    /// Their part of the result.
+    pub result: Arc<[u8]>,
+}

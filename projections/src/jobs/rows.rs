@@ -1,0 +1,62 @@
+//! The records of finished tasks and ended attempts, which are kept on disk rather than in the state.
+
+use alloc::sync::Arc;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The final outcome of a task. A task has at most one row, which never changes.
+///
+/// Consecutive tasks of one attempt that ended alike are stored as the row of the first. See [`TaskRow::each_task`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskRow {
+    /// The job that ran the task. In a job that reuses an earlier one, this may be the earlier one.
+    pub job: JobId,
+    pub task: ShardIndex,
+    /// The tasks that share `outcome`, including this one.
+    pub batch: Run,
+    /// Orders the rows of all jobs by completion, starting at 1.
+    pub sequence: u64,
+    /// The event that finished the task. The projection may be ahead of the state that a reader has.
+    pub recorded: EventIndex,
+    pub at: Timestamp,
+    /// The agent of the last attempt, which may have been forgotten since. It and `attempt` are 0 for a cancelled task.
+    pub agent: AgentId,
+    pub attempt: AttemptNumber,
+    pub has_succeeded: bool,
+    pub outcome: RowOutcome,
+}
+
+impl TaskRow {
+    /// Returns a row for each task of a stored row.
+    pub fn each_task(self) -> impl DoubleEndedIterator<Item = TaskRow> {
+        (self.batch.first..=self.batch.last).map(move |task| TaskRow {
+            task,
+            sequence: self.sequence + u64::from(task - self.task),
+            ..self.clone()
+        })
+    }
+}
+
+/// An attempt that ended without finishing its task.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct EndedAttempt {
+    pub lease: LeaseId,
+    pub agent: AgentId,
+    /// The event that ended it, or that added its `result`.
+    pub recorded: EventIndex,
+    pub ended_at: Timestamp,
+    pub reason: RequeueReason,
+    pub reported: Option<Diagnostic>,
+    /// In the adapter's encoding, if its agent could deliver one.
+    pub result: Option<Arc<[u8]>>,
+}
+
+/// What became of a task.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum RowOutcome {
+    /// The program ran, and this is the result in the adapter's encoding.
+    Result(Arc<[u8]>),
+    /// No attempt produced a result. See [`ShardAbandoned`].
+    Abandoned(Abandonment),
+    Cancelled,
+}

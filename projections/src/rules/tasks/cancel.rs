@@ -1,0 +1,100 @@
+//! Cancelling single tasks.
+//!
+//! A request stays pending until its task can be stopped without stopping another. In a batch, that is once the agent
+//! has said which task is the slow one, and the task may well finish before then.
+
+use super::rows;
+use crate::jobs::Progress;
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::decide::Decider;
+use crate::rules::jobs::admit::open_job;
+use crate::rules::jobs::apply::advance;
+use crate::rules::scheduling::revoke;
+use crate::world::{RowOutcome, World};
+use alloc::format;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// Maximum number of pending requests of a job, and of the pieces into which cancelled tasks cut its queue.
+const PIECES_MAX: usize = 16_384;
+
+pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested) -> Admitted {
+    const ACTION: &str = "cancel the tasks";
+    let job = open_job(world, by, e.job, ACTION)?;
+    let work = world.scheduler.work(e.job).filter(|_| job.tasks.is_some());
+    let work = work.ok_or_else(|| {
+        Rejection::invalid_transition(ACTION, "the job has no queued or running tasks; cancel the whole job")
+    })?;
+    ensure(e.tasks.is_canonical() && (1..=limits::CANCELLED_TASKS_MAX).contains(&e.tasks.count()), || {
+        Rejection::out_of_range("/tasks", format!("must list 1 to {} tasks", limits::CANCELLED_TASKS_MAX))
+    })?;
+    if let Some(task) = e.tasks.iter().find(|task| u64::from(*task) >= job.shard_count) {
+        return Err(Rejection::not_found(format!("task {task} of job {}", e.job)));
+    }
+    let piece_count = work.unassigned.len() + world.scheduler.tasks().cancellations().of(e.job).count();
+    ensure(piece_count <= PIECES_MAX, || {
+        Rejection::invalid_transition(
+            ACTION,
+            "too many scattered tasks have been cancelled; try again once the job has passed them",
+        )
+    })
+}
+
+/// Returns the request because of which the lease that starts with this task has to be revoked, if any.
+pub fn request_for(world: &World, job: JobId, first: ShardIndex) -> Option<EventIndex> {
+    world.scheduler.tasks().cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
+}
+
+pub fn cancel_requested(d: &mut Decider<'_>) {
+    let mut jobs = Vec::from_iter(d.world.scheduler.tasks().cancellations().keys().map(|(job, _)| *job));
+    jobs.dedup();
+    for job in jobs {
+        for (agent, lease) in stoppable(d.world, job) {
+            if !d.is_full() && d.world.jobs.open(job).is_some() {
+                revoke::stop(d, agent, lease, RevokeReason::Cancelled);
+            }
+        }
+        let Some(work) = d.world.scheduler.work(job) else { continue };
+        let is_queued = |task: &ShardIndex| {
+            work.retry(*task).map_or(work.unassigned_run_of(*task).is_some(), |retry| retry.pending)
+        };
+        let requested = d.world.scheduler.tasks().cancellations().of(job).map(|(task, _)| *task);
+        let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
+        d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
+        if !tasks.is_empty() && !d.is_full() {
+            d.emit(TasksCancelled { job, tasks });
+        }
+    }
+}
+
+/// Returns the leases that are running a task which is to be cancelled.
+fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
+    let is_alone = |lease: LeaseId| {
+        world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
+            || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened)
+    };
+    let leases =
+        world.scheduler.leases().of_job(job).flat_map(|(agent, grant)| grant.leases().map(move |lease| (agent, lease)));
+    leases.filter(|(_, lease)| request_for(world, job, lease.shard).is_some() && is_alone(*lease)).collect()
+}
+
+pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
+    for task in tasks.iter() {
+        world.batch.because(request_for(world, *job, task));
+        let were_started = world.scheduler.work(*job).is_some_and(|work| work.retry(task).is_some());
+        match were_started {
+            true => world.scheduler.skip(*job, &Runs::one(task), |_| ()),
+            false => world.scheduler.skip_unassigned((*job, &world.jobs[*job]), task),
+        }
+        advance(world, *job, Progress::Settled { were_started }, 1);
+        rows::finish(
+            world,
+            AgentId::default(),
+            LeaseId { job: *job, shard: task, attempt: 0 },
+            1,
+            false,
+            RowOutcome::Cancelled,
+        );
+    }
+    world.scheduler.limit_requeued_tasks(*job);
+}

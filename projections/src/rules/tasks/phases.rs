@@ -1,0 +1,60 @@
+//! What agents report about attempts that last: their phases, which drive metering, and batches that they cut short.
+
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::metering;
+use crate::scheduler::Observed;
+use crate::world::World;
+use forge_event::*;
+
+impl World {
+    /// Returns whether a report says anything new about a live attempt. That happens at most four times for each.
+    pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
+        let (lease, attempts) = (status.lease, self.scheduler.attempts());
+        let Some(work) = self.scheduler.work(lease.job).filter(|_| self.jobs[lease.job].metering.is_some()) else {
+            return false;
+        };
+        let is_shortened = status.batch_size.is_some()
+            && work.batch_of(lease.shard).count() > 1
+            && attempts.observed(lease).is_none_or(|seen| !seen.is_shortened);
+        (status.phase > attempts.phase(lease) || is_shortened) && self.scheduler.leases().holds(agent, lease)
+    }
+}
+
+/// Admits a report only if it has news, so that an agent cannot fill the log. The rest of it is ignored.
+pub fn admit(world: &World, e: &AttemptsObserved) -> Admitted {
+    world.agents.require_session(e.agent, e.epoch)?;
+    ensure(
+        e.attempts.len() <= limits::LISTED_ATTEMPTS_MAX
+            && e.attempts.iter().any(|status| world.is_news(e.agent, status)),
+        || Rejection::invalid_transition("record the attempts", "none of them has changed"),
+    )
+}
+
+pub fn observed(world: &mut World, e: &AttemptsObserved) {
+    let (now, agent) = (world.now(), e.agent);
+    for status in &e.attempts {
+        let Some(grant) = world.scheduler.leases().find(agent, status.lease).filter(|_| world.is_news(agent, status))
+        else {
+            continue;
+        };
+        let (LeaseId { job: id, shard, .. }, attempts) = (status.lease, world.scheduler.attempts());
+        let seen = Observed {
+            agent,
+            phase: status.phase.max(attempts.phase(status.lease)),
+            is_shortened: status.batch_size.is_some()
+                || attempts.observed(status.lease).is_some_and(|seen| seen.is_shortened),
+            cores: world.jobs[id].demand(shard).resources().cores,
+            ran: status.ran.min(now.at.since(grant.assigned_at)),
+            at: world.cluster.deadline(now.at),
+        };
+        world.scheduler.attempts_mut().observe(status.lease, seen);
+        world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
+        if let Some(count) = status.batch_size {
+            world.scheduler.shorten_batch((id, &world.jobs[id]), shard, count.max(1), now.index);
+            metering::handed_back(world, id, agent);
+        }
+        // The event belongs to no job, but clients have to see that this one has changed.
+        world.jobs.touch(id, now);
+        metering::refresh(world, id);
+    }
+}

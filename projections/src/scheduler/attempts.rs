@@ -1,0 +1,155 @@
+//! Attempts at tasks beyond their leases: what the long ones are doing, and those that the hub has interrupted.
+
+use crate::cluster::Deadline;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::jobs::EndedAttempt;
+use alloc::sync::Arc;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of interrupted attempts that are remembered. Those of the oldest jobs are forgotten first.
+const INTERRUPTED_MAX: u64 = 65_536;
+
+/// The last report on a live attempt.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Observed {
+    pub agent: AgentId,
+    pub phase: Phase,
+    /// Whether the agent has shortened the attempt's batch, whose last task is then the one that is running.
+    pub is_shortened: bool,
+    pub(crate) cores: u32,
+    /// How long its program had run by `at`.
+    pub(crate) ran: DurationMs,
+    pub(crate) at: Deadline,
+}
+
+impl Observed {
+    /// Returns how long its program has run, not counting outages of the cluster since the report.
+    pub(crate) fn ran_by(&self, now: Deadline) -> DurationMs {
+        DurationMs(self.ran.0 + if self.phase == Phase::Running { now.0.saturating_sub(self.at.0) } else { 0 })
+    }
+}
+
+/// The sum of a job's observed attempts, which is a linear function of time.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub(crate) struct Meter {
+    pub count: i64,
+    pub running_cores: i64,
+    /// The core time at time 0.
+    base_ms: i128,
+    /// When the job's escrow was last compared with it, and when that runs out.
+    pub read_at: Deadline,
+    due: Option<Deadline>,
+}
+
+impl Meter {
+    pub fn core_ms(&self, at: Deadline) -> u128 {
+        (self.base_ms + i128::from(self.running_cores) * i128::from(at.0)).max(0).unsigned_abs()
+    }
+
+    fn add(&mut self, attempt: &Observed, sign: i64) {
+        let cores = sign * i64::from(attempt.cores);
+        let running_cores = if attempt.phase == Phase::Running { cores } else { 0 };
+        (self.count, self.running_cores) = (self.count + sign, self.running_cores + running_cores);
+        self.base_ms +=
+            i128::from(cores) * i128::from(attempt.ran.0) - i128::from(running_cores) * i128::from(attempt.at.0);
+    }
+}
+
+/// An attempt whose lease the hub has ended. Its agent may still deliver its logs or, if it was lost, take it up again.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub(crate) struct Interrupted {
+    pub record: Arc<EndedAttempt>,
+    pub assigned: EventIndex,
+    pub assigned_at: Timestamp,
+}
+
+type Key = (JobId, (ShardIndex, AttemptNumber));
+
+fn key(lease: LeaseId) -> Key {
+    (lease.job, (lease.shard, lease.attempt))
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Attempts {
+    observed: CowMap<Key, Observed>,
+    /// For the jobs that have observed attempts.
+    meters: CowMap<JobId, Meter>,
+    /// The same jobs by [`Meter::due`].
+    top_ups: CowMap<(Deadline, JobId), ()>,
+    interrupted: CowMap<Key, Interrupted>,
+}
+
+impl_root!(Attempts { observed, meters, top_ups, interrupted });
+
+impl Attempts {
+    pub fn observed(&self, lease: LeaseId) -> Option<&Observed> {
+        self.observed.get(&key(lease))
+    }
+
+    pub fn phase(&self, lease: LeaseId) -> Phase {
+        self.observed(lease).map_or(Phase::Assigned, |seen| seen.phase)
+    }
+
+    /// Returns a job's observed attempts.
+    pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (LeaseId, &Observed)> {
+        self.observed.of(job).map(move |(&(shard, attempt), seen)| (LeaseId { job, shard, attempt }, seen))
+    }
+
+    pub(crate) fn meter(&self, job: JobId) -> Meter {
+        self.meters.get(&job).copied().unwrap_or_default()
+    }
+
+    /// Returns the job whose running tasks use up its escrow first, and when.
+    pub(crate) fn next_top_up(&self) -> Option<(Deadline, JobId)> {
+        self.top_ups.first_key().copied()
+    }
+
+    pub(crate) fn read_meter(&mut self, job: JobId, now: Deadline, due: Option<Deadline>) {
+        let Some(meter) = self.meters.get_mut(&job) else { return };
+        meter.read_at = now;
+        if let Some(old) = core::mem::replace(&mut meter.due, due) {
+            self.top_ups.remove(&(old, job));
+        }
+        if let Some(due) = due {
+            self.top_ups.insert((due, job), ());
+        }
+    }
+
+    pub(crate) fn observe(&mut self, lease: LeaseId, seen: Observed) {
+        self.end(lease);
+        self.meters.get_or_default(lease.job).add(&seen, 1);
+        self.observed.insert(key(lease), seen);
+    }
+
+    pub(super) fn end(&mut self, lease: LeaseId) {
+        let Some(seen) = self.observed.remove(&key(lease)) else { return };
+        let meter = self.meters.get_or_default(lease.job);
+        meter.add(&seen, -1);
+        if meter.count == 0 {
+            self.read_meter(lease.job, seen.at, None);
+            self.meters.remove(&lease.job);
+        }
+    }
+
+    pub(crate) fn interrupted(&self, agent: AgentId, lease: LeaseId) -> Option<&Interrupted> {
+        self.interrupted.get(&key(lease)).filter(|found| found.record.agent == agent)
+    }
+
+    pub(crate) fn interrupt(&mut self, attempt: Interrupted) {
+        if self.interrupted.len() == INTERRUPTED_MAX {
+            self.interrupted.pop_first();
+        }
+        self.interrupted.insert(key(attempt.record.lease), attempt);
+    }
+
+    pub(crate) fn take_interrupted(&mut self, lease: LeaseId) -> Option<Interrupted> {
+        self.interrupted.remove(&key(lease))
+    }
+
+    /// Forgets a job that has no leases left.
+    pub(crate) fn forget_job(&mut self, job: JobId) {
+        self.interrupted.take_of(job);
+    }
+}

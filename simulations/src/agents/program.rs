@@ -1,0 +1,53 @@
+//! Stands in for a client's program. What it does depends only on its job, its task and its attempt.
+
+use crate::rng::SimRng;
+use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
+use forge_adapters::python::record::HEADER_BYTES;
+use forge_protocol::Assign;
+
+/// A batch ends after a call that takes longer than this.
+const SHORT_MS_MAX: u64 = 2;
+
+/// Returns the result of an attempt, or `None` if its shard is not a task.
+pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
+    let (terms, lease) = (assign.task?, assign.lease);
+    let rng_of = |task: u32| SimRng::of(lease.job.0, &format!("task {task}.{}", lease.attempt));
+    let outcome = |rng: &mut SimRng, rarity| match rng.below(rarity) {
+        0 => Outcome::Exited(1),
+        1 => Outcome::Interrupted,
+        _ => Outcome::Exited(0),
+    };
+    if assign.kind == command::KIND {
+        let rng = &mut rng_of(lease.shard);
+        let duration_ms = if rng.chance(300) { rng.between(2_000, 7_000) } else { rng.between(10, 400) };
+        let outcome = match command::Payload::decode(&assign.payload)? {
+            _ if duration_ms > terms.time_left.0 => Outcome::Timeout,
+            // Any blob of the job will do.
+            payload if rng.chance(200) => Outcome::Checkpointed(payload.program.digest),
+            _ => outcome(rng, 7),
+        };
+        return Some(TaskResult { outcome, duration_ms: duration_ms.min(terms.time_left.0), ..TaskResult::default() });
+    }
+    let mut earlier = EarlierCalls::default();
+    loop {
+        let rng = &mut rng_of(lease.shard + u32::from(earlier.count));
+        let (ms, outcome) =
+            (if rng.chance(8) { rng.between(2_000, 5_000) } else { rng.between(0, SHORT_MS_MAX) }, outcome(rng, 40));
+        let all = EarlierCalls {
+            count: earlier.count + 1,
+            duration_ms: earlier.duration_ms + ms,
+            value_bytes: earlier.value_bytes + HEADER_BYTES as u64,
+        };
+        if u32::from(all.count) == terms.batch_size || ms > SHORT_MS_MAX || !outcome.is_success() {
+            let value = Some(TaskValue::Inline(vec![0; all.value_bytes as usize]));
+            return Some(TaskResult {
+                outcome,
+                duration_ms: all.duration_ms,
+                value,
+                earlier: Some(earlier),
+                ..TaskResult::default()
+            });
+        }
+        earlier = all;
+    }
+}

@@ -1,0 +1,92 @@
+//! A client that runs commands and Python calls: with retries, limits and dependencies, in open jobs, and cancelling
+//! some.
+
+use super::{Client, Response, submission};
+use forge_adapters::python::{Python, Source};
+use forge_event::*;
+use forge_projections::adapter::{NoBlobs, TaskAdapter};
+use serde_json::{Value, json};
+
+const JOB_COUNT: u64 = 5;
+
+impl Client {
+    /// Returns once every request has a response, and all open jobs have been closed.
+    pub async fn run_tasks(mut self) {
+        let mut jobs: Vec<(JobId, Value)> = Vec::new();
+        for number in 0..JOB_COUNT {
+            let (submitted, spec) = self.job_with_tasks(number, jobs.last().map(|(job, _)| *job));
+            if let Response::Done(committed) = self.send(&format!("tasks {number}"), &submitted.into()).await {
+                jobs.push((JobId::from_event(committed.index), spec));
+            }
+            for step in 0..3 {
+                tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
+                let Some((job, spec)) = jobs.get(self.rng.below(number + 1) as usize) else { continue };
+                let change = self.change(*job, spec);
+                self.send(&format!("tasks {number}.{step}"), &change).await;
+            }
+        }
+        for (job, _) in jobs {
+            self.send(
+                &format!("close {job}"),
+                &JobChanged { job, changes: vec![JobChange::Closed], reason: None }.into(),
+            )
+            .await;
+        }
+    }
+
+    fn job_with_tasks(&mut self, number: u64, previous: Option<JobId>) -> (JobSubmitted, Value) {
+        let rng = &mut self.rng;
+        let (kind, mut spec) = match rng.chance(500) {
+            true => (
+                "python",
+                json!({"python": "3.12", "function": items(1), "items": items(rng.between(40, 150)), "batch_size": 16}),
+            ),
+            false => (
+                "command",
+                json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cores", "values": ["1", "2"]}], "cpus_from": "cores", "checkpoint": ["state"]}),
+            ),
+        };
+        (spec["seed"], spec["retries"], spec["time_limit"]) =
+            (number.into(), (*rng.pick(&[0, 1, 3, 3])).into(), (*rng.pick(&["6s", "1h"])).into());
+        let mut job = submission(kind, &spec, None);
+        // From a few seconds of one core, to more than the job needs.
+        let limits =
+            [(JobLimit::MaxCredits, rng.between(40_000, 250_000)), (JobLimit::MaxConcurrency, rng.between(1, 3))];
+        job.limits = Limits(
+            limits.into_iter().filter(|_| rng.chance(300)).map(|(limit, amount)| (limit, amount.into())).collect(),
+        );
+        job.allow_wait = job.limits.max_credits().is_none();
+        job.is_open = kind == "python" && rng.chance(600);
+        job.after.extend(previous.filter(|_| rng.chance(250)).map(|job| Dependency {
+            job,
+            folder: None,
+            has_succeeded: false,
+        }));
+        (job, spec)
+    }
+
+    fn change(&mut self, job: JobId, spec: &Value) -> Event {
+        let is_python = spec.get("items").is_some();
+        match self.rng.below(12) {
+            0 => JobCancelRequested { job, reason: None }.into(),
+            1..=3 => {
+                let first = self.rng.below(if is_python { 36 } else { 2 }) as u32;
+                TasksCancelRequested { job, tasks: Runs::span(first, first + self.rng.below(4) as u32) }.into()
+            }
+            4..=8 if is_python => {
+                let mut spec = spec.clone();
+                spec["items"] = json!(items(self.rng.between(1, 40)));
+                let JobSubmitted { spec, inputs, .. } = submission("python", &spec, None);
+                let plan = Python.plan_with_files(&spec, &[], &NoBlobs).expect("the items are inline");
+                TasksAdded { job, spec, inputs, count: plan.shard_count as u32, plan_body: plan.body }.into()
+            }
+            _ => JobChanged { job, changes: vec![JobChange::Priority(self.rng.below(10) as u8)], reason: None }.into(),
+        }
+    }
+}
+
+/// Returns items of one byte each.
+fn items(count: u64) -> Source {
+    let index = [count].into_iter().chain(0..=count).flat_map(u64::to_le_bytes);
+    Source::Inline { bytes: index.chain((0..count).map(|_| b'.')).collect() }
+}

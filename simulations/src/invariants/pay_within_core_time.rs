@@ -1,0 +1,67 @@
+//! A provider is never paid for more than its agents' cores, times the time for which they have had tasks.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::*;
+use forge_projections::ledger::Price;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub struct PayWithinCoreTime {
+    jobs: BTreeSet<JobId>,
+    /// Micro-credits per core-second, by version.
+    prices: BTreeMap<u32, u128>,
+    /// The agents that held tasks after the last batch, and the time of that.
+    busy: Vec<(ProviderId, u32)>,
+    at: Timestamp,
+    /// When each lease was last revoked. Its agent may be working on it, and get it back.
+    revoked_at: BTreeMap<LeaseId, Timestamp>,
+    unpaid_core_ms: BTreeMap<ProviderId, i128>,
+}
+
+impl Invariant for PayWithinCoreTime {
+    fn name(&self) -> &'static str {
+        "pay_within_core_time"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        let at = batch.batch.at;
+        let owner = |agent: AgentId| (world.agents[agent].provider, world.scheduler.workers()[agent].capacity.cores);
+        let mut add = |(provider, cores): (ProviderId, u32), ms: i128| {
+            *self.unpaid_core_ms.entry(provider).or_default() += i128::from(cores) * ms
+        };
+        self.busy.iter().for_each(|agent| add(*agent, at.since(self.at).0.into()));
+        for (index, event) in batch.batch.events() {
+            match event {
+                Event::PricesChanged(e) => self
+                    .prices
+                    .extend(Price::of(e, "command").map(|price| (e.version, price.of_task(1, DurationMs(1000)).0))),
+                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                    self.jobs.insert(JobId::from_event(index));
+                }
+                Event::LeaseRevoked(e) => self
+                    .revoked_at
+                    .extend(e.shards.iter().map(|shard| (LeaseId { job: e.job, shard, attempt: e.attempt }, at))),
+                Event::ShardAssigned(e)
+                    if let Some(since) = self.revoked_at.get(&LeaseId {
+                        job: e.job,
+                        shard: e.shards.0[0].first,
+                        attempt: e.attempt,
+                    }) =>
+                {
+                    add(owner(e.agent), at.since(*since).0.into())
+                }
+                Event::CreditAccrued(e) if self.jobs.contains(&e.job) => {
+                    add((e.provider, 1), -(e.rate.of(e.count.into()) * 1000 / self.prices[&e.prices]).cast_signed())
+                }
+                _ => {}
+            }
+        }
+        let holders: BTreeSet<_> =
+            self.jobs.iter().flat_map(|job| world.scheduler.leases().of_job(*job)).map(|(agent, _)| agent).collect();
+        (self.busy, self.at) = (holders.into_iter().map(owner).collect(), at);
+        self.unpaid_core_ms.iter().try_for_each(|(provider, ms)| {
+            ensure(*ms >= 0, || format!("{provider} has been paid for {} ms that its cores did not have", -ms))
+        })
+    }
+}

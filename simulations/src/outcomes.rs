@@ -1,0 +1,112 @@
+//! What became of every task, computed from events and from the bytes of results, without the hub's rules.
+
+use forge_adapters::command::{Outcome, TaskResult};
+use forge_event::*;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum End {
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+#[derive(Default)]
+pub(crate) struct Outcomes {
+    pub jobs: BTreeMap<JobId, Tasks>,
+}
+
+#[derive(Default)]
+pub(crate) struct Tasks {
+    pub ends: BTreeMap<ShardIndex, End>,
+    retries: u64,
+    failure_counts: BTreeMap<ShardIndex, u64>,
+    batch_sizes: BTreeMap<(ShardIndex, AttemptNumber), u32>,
+    received: BTreeMap<(AgentId, ShardIndex, AttemptNumber), TaskResult>,
+    has_ended: bool,
+}
+
+impl Outcomes {
+    /// # Errors
+    /// If a task is started or ended after its end, or after that of its job.
+    pub fn apply(&mut self, batch: &EventBatch) -> Result<(), String> {
+        let applied = batch.events().map(|(index, event)| {
+            self.event(index, event).map_err(|task| format!("event {index} is about task {task}, which has ended"))
+        });
+        applied.fold(Ok(()), Result::and)
+    }
+
+    fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), ShardIndex> {
+        match event {
+            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
+                self.jobs.insert(
+                    JobId::from_event(index),
+                    Tasks { retries: spec["retries"].as_u64().unwrap_or(0), ..Tasks::default() },
+                );
+            }
+            Event::JobDeleted(e) => drop(self.jobs.remove(&e.job)),
+            _ => {}
+        }
+        event.job().and_then(|job| self.jobs.get_mut(&job)).map_or(Ok(()), |tasks| tasks.event(event))
+    }
+}
+
+impl Tasks {
+    pub fn with(&self, end: End) -> impl Iterator<Item = ShardIndex> {
+        self.ends.iter().filter(move |(_, own)| **own == end).map(|(task, _)| *task)
+    }
+
+    fn event(&mut self, event: &Event) -> Result<(), ShardIndex> {
+        match event {
+            Event::ShardAssigned(e) => {
+                for first in e.shards.iter() {
+                    self.batch_sizes.insert((first, e.attempt), e.batch_size);
+                    (first..first + e.batch_size).try_for_each(|task| self.ensure_open(task))?;
+                }
+            }
+            Event::ResultReceived(e) => {
+                let results = e.results.iter().flat_map(|run| {
+                    std::iter::repeat_n(run.inline.as_deref().and_then(TaskResult::decode), run.count as usize)
+                });
+                self.received.extend(
+                    e.shards
+                        .iter()
+                        .zip(results)
+                        .filter_map(|(first, result)| Some(((e.agent, first, e.attempt), result?))),
+                );
+            }
+            Event::ResultAccepted(e) => e.shards.iter().try_for_each(|first| self.accept(e.agent, first, e.attempt))?,
+            Event::ShardAbandoned(e) => e.shards.iter().try_for_each(|task| self.end(task, End::Failed))?,
+            Event::TasksCancelled(e) => e.tasks.iter().try_for_each(|task| self.end(task, End::Cancelled))?,
+            Event::JobSucceeded(_) | Event::JobFailed(_) | Event::JobCancelled(_) => self.has_ended = true,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, agent: AgentId, first: ShardIndex, attempt: AttemptNumber) -> Result<(), ShardIndex> {
+        let result = self.received.remove(&(agent, first, attempt)).unwrap_or_default();
+        let outcomes = std::iter::repeat_n(Outcome::Exited(0), result.earlier.unwrap_or_default().count.into())
+            .chain([result.outcome]);
+        (first..first + self.batch_sizes[&(first, attempt)]).zip(outcomes).try_for_each(|(task, outcome)| match outcome
+        {
+            Outcome::Exited(0) => self.end(task, End::Succeeded),
+            Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),
+            _ if *self.failure_counts.entry(task).and_modify(|count| *count += 1).or_insert(1) > self.retries => {
+                self.end(task, End::Failed)
+            }
+            _ => Ok(()),
+        })
+    }
+
+    fn ensure_open(&self, task: ShardIndex) -> Result<(), ShardIndex> {
+        if self.has_ended || self.ends.contains_key(&task) { Err(task) } else { Ok(()) }
+    }
+
+    fn end(&mut self, task: ShardIndex, end: End) -> Result<(), ShardIndex> {
+        self.ensure_open(task)?;
+        self.ends.insert(task, end);
+        Ok(())
+    }
+}
