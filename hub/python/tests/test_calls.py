@@ -86,10 +86,10 @@ def test_values_of_every_size_arrive(hub: Client) -> None:
 
 
 def test_large_map_is_batched_and_keeps_its_order(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_calls, "TASKS_WANTED_MAX", 8)
+    monkeypatch.setattr(_calls, "BATCHES_WANTED_MAX", 8)
     job = hub.map_async(lambda x: -x, range(2001))
     assert job.result() == hub.job(job.id).result() == [-x for x in range(2001)]
-    assert len(job.tasks()) == 8
+    assert len(job.tasks()) == 2001
 
 
 def test_exception_is_raised_again_with_the_remote_traceback(hub: Client) -> None:
@@ -240,9 +240,9 @@ def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(FileNotFoundError) as missing:
         hub.submit(open, "table.csv").result()
     assert "cannot see your files" in str(missing.value.__cause__)
-    with pytest.raises(JobFailedError, match=r"(?s)makes 2 calls.*retry\(time_limit=") as poor:
-        hub.map(abs, [-1, -2, -3], batch_size=2, max_credits=5)
-    assert hub.job(poor.value.job_id).retry(time_limit="1m").result() == [1, 2, 3]
+    with pytest.raises(JobFailedError, match="max_credits") as poor:
+        hub.map(abs, [-1, -2, -3], batch_size=2, max_credits="0.01")
+    assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]
 
 
 def test_arguments_are_deleted_with_their_job(hub: Client) -> None:

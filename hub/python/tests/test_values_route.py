@@ -42,13 +42,13 @@ def page(hub: forge_hub.Client, job: str, token: str | None, wait: float) -> tup
     response = hub._transport.request("GET", f"/v1/jobs/{job}/values", query={"page_token": token}, wait=wait)
     data, frames = response.data, []
     while data:
-        task, status, printed, size = struct.unpack_from("<IBBQ", data)
-        value, data, records = data[14 : 14 + size], data[14 + size :], []
+        first, count, status, printed, size = struct.unpack_from("<IIBBQ", data)
+        value, data, records = data[18 : 18 + size], data[18 + size :], []
         while value:
             kind, size = struct.unpack_from("<BQ", value)
             records.append((kind, pickle.loads(value[9 : 9 + size])))
             value = value[9 + size :]
-        frames.append(Frame(task, status, printed, records))
+        frames.extend(Frame(first + at, status, printed, records[at : at + 1]) for at in range(count))
     return frames, response.headers.get("Forge-Next-Page-Token")
 
 
@@ -81,23 +81,23 @@ def test_pages_are_bounded_and_have_every_value_once(hub: forge_hub.Client) -> N
 def test_failed_batch_keeps_its_other_values_and_exceptions_are_grouped_by_type(hub: forge_hub.Client) -> None:
     job = submit(hub, int, ["1", "2", "x", "4", "5", None, "y"], batch_size=2)
     frames = sorted(frame for frames in pages(hub, job) for frame in frames)
-    assert [frame.status for frame in frames] == [0, 1, 1, 1]
+    assert [frame.status for frame in frames] == [0, 0, 1, 0, 0, 1, 1]
     calls = [value if status == 0 else value[0] for frame in frames for status, value in frame.records]
     assert calls == [1, 2, "ValueError", 4, 5, "TypeError", "ValueError"]
 
     groups = hub.request("GET", f"/v1/jobs/{job}/tasks/summary")["failures"]
     assert [(group["cause"], group["detail"].split(":")[0], group["tasks"]) for group in groups] == [
-        ("exception", "raised ValueError", [1, 3]),
-        ("exception", "raised TypeError", [2]),
+        ("exception", "raised ValueError", [2, 6]),
+        ("exception", "raised TypeError", [5]),
     ]
-    task = hub.request("GET", f"/v1/jobs/{job}/tasks/3")
-    assert (task["params"], task["exit_code"]) == ({"first_item": "6"}, None)
+    task = hub.request("GET", f"/v1/jobs/{job}/tasks/6")
+    assert (task["cause"], task["exit_code"]) == ("exception", None)
 
     hub.request("GET", f"/v1/jobs/{job}", wait="60s")
     retry = hub.request("POST", f"/v1/jobs/{job}/retry", {"failed_only": True})["id"]
     again = [frame for frames in pages(hub, retry) for frame in frames]
-    assert again[0] == frames[0], "the reused value comes first"
-    assert sorted(frame.task for frame in again) == [0, 1, 2, 3]
+    assert sorted(again[:4]) == [frame for frame in frames if frame.status == 0], "the reused values come first"
+    assert sorted(frame.task for frame in again) == list(range(7))
 
 
 def test_values_of_a_cancelled_job_end(hub: forge_hub.Client) -> None:

@@ -41,7 +41,7 @@ def test_each_way_to_end_a_worker_fails_one_call_of_its_batch(hub: forge_hub.Cli
     items = ["fine", "exit", "fine", "signal", "out_of_memory", "fine", "out_of_disk", "fine"]
     job = hub.map_async(misbehave, items, batch_size=len(items), memory="100M", disk="2M", logs=False)
     assert [getattr(value, "code", value) for value in job.result(return_exceptions=True)] == items
-    [row] = rows(hub, job)
+    row = rows(hub, job)[items.index("out_of_memory")]
     assert row["cause"] == "out_of_memory" and row["peak_memory_bytes"] > 90e6
 
 
@@ -53,7 +53,7 @@ def test_time_limit_applies_to_each_call(hub: forge_hub.Client) -> None:
 def test_seeds_do_not_depend_on_the_batch_size(hub: forge_hub.Client) -> None:
     single, batched = (hub.map(os.getenv, ["FORGE_SEED"] * 7, batch_size=size, seed=5) for size in (1, 3))
     assert single == batched and len(set(single)) == 7
-    assert hub.map(os.getenv, ["FORGE_TASK"] * 4, batch_size=3) == ["0", "0", "0", "1"]
+    assert hub.map(os.getenv, ["FORGE_TASK"] * 4, batch_size=3) == ["0", "1", "2", "3"]
 
 
 def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
@@ -66,7 +66,7 @@ def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
 
 def test_value_beyond_the_scratch_space_fails_only_its_call(hub: forge_hub.Client) -> None:
     first, large, last = hub.map(bytes, [1, 5 << 20, 2], batch_size=3, disk="2M", return_exceptions=True)
-    assert (first, last) == (bytes(1), bytes(2)) and "a task's values are limited to 2 MiB" in str(large)
+    assert (first, last) == (bytes(1), bytes(2)) and "a value is limited to 2 MiB" in str(large)
 
 
 def test_unpicklable_value_is_an_exception(hub: forge_hub.Client) -> None:
