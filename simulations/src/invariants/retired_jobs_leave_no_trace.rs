@@ -1,8 +1,8 @@
 //! Only a finished job retires, no later event changes it, and the state no longer mentions it.
 //!
-//! The state is searched as text, so that an index which is added later is covered too. There are two exceptions: a
-//! retired job holds its output blobs until it is deleted, and an agent's chain keeps even its rejected results until
-//! the agent has signed them.
+//! The state is searched as text, so that an index which is added later is covered too. There are three exceptions:
+//! a retired job holds its output blobs until it is deleted, an unfinished job names its dependencies, and an agent's
+//! chain keeps even its rejected results until the agent has signed them.
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
@@ -59,11 +59,14 @@ impl RetiredJobsLeaveNoTrace {
         let tenants = format!("{:?}", std::mem::take(&mut world.tenants));
         let chains = format!("{:?}", world.aggregation.chains());
         let rest = format!("{world:?}").replace(&chains, "");
+        let unfinished = self.0.jobs.values().filter(|job| job.end.is_none());
+        let dependencies = Vec::from_iter(unfinished.flat_map(|job| &job.submitted.after).map(|after| after.job));
         for (text, may_have_retired) in [(rest, false), (tenants, true)] {
             for (at, id) in job_ids(&text) {
                 let Some(job) = self.0.jobs.get(&id) else { continue };
                 let before = |bytes: usize| &text[text.floor_char_boundary(at.saturating_sub(bytes))..at];
                 let is_exempt = may_have_retired && job.deleted.is_none()
+                    || dependencies.contains(&id)
                     || FIXED_SIZE_FIELDS.iter().any(|field| before(FIELD_BYTES_MAX).contains(field));
                 ensure(job.retired.is_none() || is_exempt, || {
                     let before = before(300);
