@@ -159,7 +159,7 @@ impl Scheduler {
         });
     }
 
-    /// Gives an attempt that has entered a phase the time that this may take, whatever the earlier ones took.
+    /// Sets the deadline of an attempt that has entered a phase, however long the earlier phases took.
     pub(crate) fn allow_phase(
         &mut self,
         agent: AgentId,

@@ -153,7 +153,7 @@ impl Worker {
         Ok(is_channel_ready)
     }
 
-    /// Gives the program SIGTERM and its grace period, and waits until it has ended.
+    /// Sends SIGTERM, allows the grace period, and waits until the program has ended.
     fn terminate(&mut self, time_max: Duration, observer: &mut dyn Observer) -> Result<End, Stop> {
         self.runner.terminate(time_max);
         // A program that survives the signal exits when it next reads a request.

@@ -68,7 +68,7 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged) {
     );
 }
 
-/// Gives the agents that have returned in this batch the attempts that they lost and still have, unless others have
+/// Restores to agents that have returned in this batch the attempts that they lost and still have, unless others have
 /// started.
 ///
 /// This also applies to a paused job and to a draining agent, because nothing new starts.

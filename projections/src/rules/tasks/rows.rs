@@ -148,7 +148,7 @@ fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>
     }
 }
 
-/// Gives `count` consecutive tasks their row. `lease` is the last attempt at the first of them.
+/// Records the row of `count` consecutive tasks. `lease` is the last attempt at the first of them.
 pub(super) fn finish(
     world: &mut World,
     agent: AgentId,
