@@ -87,7 +87,7 @@ def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.Loc
     with pytest.raises(TimeoutError, match=job.id):
         job.result(timeout=0)
     assert not job.done()
-    assert "nowhere" in job.explain()
+    wait_until(lambda: "nowhere" in job.explain())
     assert "&lt;b&gt;stuck" in job._repr_html_()
     assert hub.job("last").id == hub.job("<b>stuck").id == job.id
 
