@@ -22,6 +22,7 @@
 mod apply;
 pub mod archive;
 mod backup;
+mod election;
 mod encoding;
 pub mod files;
 pub mod log;
@@ -47,7 +48,7 @@ pub use crate::log::{
     SnapshotBytes,
 };
 pub use crate::machine::{CommittedBatch, FrozenState, Machine};
-pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};
+pub use crate::options::{Disk, Executor, FsyncObserver, Options};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
 pub use crate::role::{Health, LAG_ENTRIES_MAX, PeerStatus, Role, RoleState, Status};
 pub use crate::runtime::seed_this_thread;

@@ -36,34 +36,6 @@ pub enum Executor {
 /// Called after each fsync of the log, with its duration and the number of entries it made durable.
 pub type FsyncObserver = Arc<dyn Fn(Duration, usize) + Send + Sync>;
 
-/// Raft timeouts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    pub heartbeat_ms: u64,
-    pub election_ms_min: u64,
-    pub election_ms_max: u64,
-    /// Timeout for each step of a snapshot transfer.
-    pub snapshot_ms_max: u64,
-}
-
-impl Default for Timing {
-    fn default() -> Timing {
-        Timing { heartbeat_ms: 60, election_ms_min: 200, election_ms_max: 350, snapshot_ms_max: 60_000 }
-    }
-}
-
-impl Timing {
-    /// Returns these timeouts with heartbeats and elections `multiplier` times as slow.
-    pub fn times(self, multiplier: u64) -> Timing {
-        Timing {
-            heartbeat_ms: self.heartbeat_ms * multiplier,
-            election_ms_min: self.election_ms_min * multiplier,
-            election_ms_max: self.election_ms_max * multiplier,
-            ..self
-        }
-    }
-}
-
 /// Configuration for opening a log.
 pub struct Options {
     pub node: NodeId,
@@ -73,7 +45,6 @@ pub struct Options {
     /// Storage for snapshots, segments and marker files.
     pub files: Arc<dyn Files>,
     pub executor: Executor,
-    pub timing: Timing,
     pub on_fsync: Option<FsyncObserver>,
     /// Appends are rejected when free space falls below this. The same amount is preallocated so that votes can still
     /// be written on a full disk. 0 disables both.
@@ -93,7 +64,6 @@ impl Options {
             disk: Disk::File(folder.join(STORE_FILE)),
             files: Arc::new(crate::files::RealFiles::new(folder)),
             executor: Executor::Threads,
-            timing: Timing::default(),
             on_fsync: None,
             reserve_bytes: 64 << 20,
             segment_events: forge_event::limits::SEGMENT_EVENTS,

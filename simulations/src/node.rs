@@ -22,7 +22,7 @@ use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
 use forge_hub::storage::past::PastStates;
 use forge_hub::storage::prune;
 use forge_hub::{Hub, Metrics};
-use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog, Timing};
+use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -273,7 +273,6 @@ impl Cluster {
             disk: Disk::Backend(Arc::new(VirtualDisk(powered.clone()))),
             files: Arc::new(VirtualFiles(powered)),
             executor: Executor::Inline { commit_latency: Arc::new(move || latency.sync_latency()) },
-            timing: Timing::default(),
             on_fsync: Some(Arc::new(move |_, entries| synced.note(Kind::Synced, node, entries as u64, &[]))),
             reserve_bytes: 0,
             segment_events: shared.segment_events,

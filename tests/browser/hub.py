@@ -30,7 +30,6 @@ class Hub:
         """Starts a process and returns the JSON line that it prints when it is ready."""
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FORGE_")}
         environment["FORGE_CONFIG_DIR"] = str(self.directory / "config")
-        environment["FORGE_RAFT_MULTIPLIER"] = "3"
         with open(self.directory / f"{name}.log", "ab") as log:
             command = [self.forge, *map(str, arguments), "-o", "json"]
             process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=environment)

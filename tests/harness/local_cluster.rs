@@ -32,14 +32,12 @@ fn expect_ok<T>(result: Result<T>) -> T {
 }
 
 /// Locates `forge-test-process` in `target/<profile>`, one level above the test binaries.
-fn program(mut environment: Vec<(String, String)>) -> Executable {
+fn program(environment: Vec<(String, String)>) -> Executable {
     let test = std::env::current_exe().expect("path of the test binary");
     let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
     let path = dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX));
     // For agents that run inside the test's own process.
     forge_agent::runner::use_program(&path);
-    let (name, value) = forge_test_support::raft_multiplier();
-    environment.push((name.into(), value.into()));
     Executable { path, environment }
 }
 

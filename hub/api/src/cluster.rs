@@ -60,6 +60,8 @@ pub struct Member {
     pub last_contact_ms: Option<u64>,
     /// Round-trip time from the node that served the request; null for that node itself.
     pub rtt_ms: Option<f64>,
+    /// Round-trip time from this node to each of the others that it can reach, by node ID.
+    pub peer_rtt_ms: std::collections::BTreeMap<String, f64>,
     /// Free bytes on the disk that holds the node's log.
     pub disk_free: Option<u64>,
     /// Software version; null while the node is unreachable.
@@ -86,6 +88,14 @@ pub struct MemberFiles {
     pub blocked: u64,
     /// Why it cannot store or read files.
     pub error: Option<String>,
+}
+
+impl Member {
+    /// Formats the round-trip times in milliseconds, as in `n2 81, n3 152`. Returns `None` if there are none.
+    pub fn round_trips(&self) -> Option<String> {
+        let each = self.peer_rtt_ms.iter().map(|(node, ms)| format!("{node} {}", ms.ceil()));
+        each.reduce(|all, next| format!("{all}, {next}"))
+    }
 }
 
 impl MemberFiles {

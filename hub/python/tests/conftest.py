@@ -29,8 +29,6 @@ def _no_saved_contexts() -> Iterator[None]:
         for name in VARIABLES:
             patch.delenv(name, raising=False)
         patch.setenv("FORGE_CONFIG_DIR", config)
-        # Fewer heartbeats, and no elections just because the machine is busy.
-        patch.setenv("FORGE_RAFT_MULTIPLIER", "3")
         yield
 
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for receiving the request and for sending the response.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(2);
+const FRAME_TIMEOUT: Duration = forge_network::round_trips(2);
 
 /// A request to join. The node's public key is taken from the TLS handshake.
 #[derive(Serialize, Deserialize, Debug)]

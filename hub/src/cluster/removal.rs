@@ -15,7 +15,7 @@ pub const REMOVAL_REQUEST: &[u8] = &[0];
 const REMOVED: &[u8] = &[1];
 const NOT_REMOVED: &[u8] = &[0];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(3);
 
 /// Resolves once this node has been removed and the cluster needs neither its vote nor its files.
 ///

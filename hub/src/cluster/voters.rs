@@ -9,7 +9,7 @@ use forge_log::{Health, PeerStatus, Status};
 use std::collections::BTreeSet;
 
 /// A learner can be promoted only if it has responded to a heartbeat this recently.
-const HEARD_MS_MAX: u64 = 1_000;
+const HEARD_MS_MAX: u64 = forge_network::round_trips(2).as_millis() as u64;
 /// A learner can be promoted only if it is at most this many entries behind.
 const LAG_MAX: u64 = 64;
 /// A voter that is silent or stalled for this long can be replaced by a reserve node.

@@ -28,9 +28,9 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 /// Timeout for a command, after which its outcome is reported as unknown.
-pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+pub const COMMAND_TIMEOUT: Duration = forge_network::round_trips(10);
 /// Timeout for the leader to confirm a linearizable read.
-pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+pub const BARRIER_TIMEOUT: Duration = forge_network::round_trips(5);
 /// Replaces both timeouts while the leader is known to be unreachable.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach a leader.

@@ -5,7 +5,6 @@ use super::data_dir::{FORMAT, holds_a_node, write_private};
 use crate::ingress::LimitsConfig;
 use crate::storage::blobs::BucketConfig;
 use forge_event::{Addresses, NodeId};
-use forge_log::Timing;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -15,8 +14,6 @@ use std::path::{Path, PathBuf};
 pub const REST_PORT: u16 = 7400;
 pub const AGENTS_PORT: u16 = 7401;
 pub const PEERS_PORT: u16 = 7402;
-/// With slower heartbeats than this allows, a healthy node could be taken for a silent one.
-const RAFT_MULTIPLIER_MAX: u64 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Listen {
@@ -125,20 +122,6 @@ pub enum ConfigError {
     Write { path: PathBuf, source: io::Error },
     #[error("invalid configuration in {path}: {reason}")]
     Malformed { path: PathBuf, reason: String },
-    #[error("FORGE_RAFT_MULTIPLIER is `{0}`; expected an integer from 1 to {RAFT_MULTIPLIER_MAX}")]
-    RaftMultiplier(String),
-}
-
-/// Returns the Raft timeouts, scaled by the environment variable `FORGE_RAFT_MULTIPLIER`.
-///
-/// # Errors
-/// [`ConfigError::RaftMultiplier`].
-pub fn raft_timing() -> Result<Timing, ConfigError> {
-    let text = std::env::var_os("FORGE_RAFT_MULTIPLIER").map_or("1".into(), |text| text.display().to_string());
-    match text.parse() {
-        Ok(multiplier @ 1..=RAFT_MULTIPLIER_MAX) => Ok(Timing::default().times(multiplier)),
-        _ => Err(ConfigError::RaftMultiplier(text)),
-    }
 }
 
 impl NodeFile {

@@ -362,7 +362,7 @@ async fn open(
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
-    let mut options = Options { timing: config::raft_timing()?, ..Options::production(node, dir.join(LOG_DIR)) };
+    let mut options = Options::production(node, dir.join(LOG_DIR));
     if let Some(testing) = file.testing {
         options = options.with_segment_events(testing.segment_events);
     }

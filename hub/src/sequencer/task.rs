@@ -33,7 +33,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(160);
 /// Timeout for a new leader to read the other nodes' clocks.
-const CLOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_TIMEOUT: Duration = forge_network::round_trips(1);
 
 /// The inputs of [`run`].
 pub struct Sequencer {

@@ -2,19 +2,22 @@
 //!
 //! CUBIC treats every lost packet as congestion and shrinks its window by about a third. On a path with a constant 2%
 //! loss, such as a radio link, the window stays at a handful of packets and a 32 KiB result takes several round trips.
-//! This controller reacts only once more than 1/16 of recent bytes have been lost, which an overflowing queue exceeds
-//! within one round trip.
+//! This controller reacts to a loss only if the round-trip time shows a queue, as TCP Veno does, or if more than 1/16 of
+//! recent bytes have been lost, as when a shallow queue overflows.
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The loss threshold, as the denominator of a fraction of recent bytes.
 const TOLERATED_OF: u64 = 16;
 /// How much traffic counts as recent.
 const RECENT_BYTES: u64 = 384 * 1024;
+
+/// A round trip that takes this much longer than the shortest one has met a queue.
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(40);
 
 /// Builds a loss-tolerant controller for each connection.
 #[derive(Debug, Default)]
@@ -25,7 +28,7 @@ pub struct LossTolerantConfig {
 impl ControllerFactory for LossTolerantConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let cubic = Arc::clone(&self.cubic).build(now, current_mtu);
-        Box::new(LossTolerant { cubic, recent: RecentTraffic::default() })
+        Box::new(LossTolerant { cubic, recent: RecentTraffic::default(), is_queueing: false })
     }
 }
 
@@ -61,6 +64,7 @@ impl RecentTraffic {
 struct LossTolerant {
     cubic: Box<dyn Controller>,
     recent: RecentTraffic,
+    is_queueing: bool,
 }
 
 impl Controller for LossTolerant {
@@ -70,6 +74,7 @@ impl Controller for LossTolerant {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.recent.delivered(bytes);
+        self.is_queueing = rtt.get() > rtt.min() + QUEUE_DELAY_MIN;
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -81,7 +86,7 @@ impl Controller for LossTolerant {
         // An ECN mark rather than a drop.
         let is_mark = lost_bytes == 0;
         // `lost` is evaluated first because every loss must be recorded.
-        if self.recent.lost(lost_bytes) || is_mark || is_persistent {
+        if self.recent.lost(lost_bytes) || self.is_queueing || is_mark || is_persistent {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -99,7 +104,7 @@ impl Controller for LossTolerant {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(LossTolerant { cubic: self.cubic.clone_box(), recent: self.recent })
+        Box::new(LossTolerant { cubic: self.cubic.clone_box(), ..*self })
     }
 
     fn initial_window(&self) -> u64 {

@@ -15,12 +15,11 @@ mod socket;
 mod tls;
 
 pub use accept::HandshakeLimit;
-pub use congestion::LossTolerantConfig;
 pub use connection::{Connection, ConnectionEnd, StreamReceiver, StreamSender};
 pub use identity::{Identity, IdentityError, PublicKey, Signature, verify};
 pub use link::FRAME_BYTES_MAX;
 pub use link::{FrameReceiver, FrameSender, INBOX_LINKS_MAX, Inbox, Incoming, Link, LinkKind, Peer, Transport};
 pub use quic::{Directory, QuicTransport};
-pub use settings::ConnectionSettings;
+pub use settings::{ConnectionSettings, ROUND_TRIP_MAX, round_trips};
 pub use socket::bind_endpoint;
 pub use tls::{TLS_NAME, application_protocol, peer_key};

@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Capacity of an [`Inbox`].
 pub const INBOX_LINKS_MAX: usize = 256;
 
-/// The purpose of a link. Each kind uses separate links, so a bulk transfer never delays a heartbeat.
+/// The purpose of a link. Each kind uses separate links, and bulk transfers have a connection of their own.
 ///
 /// The discriminant is sent as the first byte of the stream and is part of the peer protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -45,6 +45,11 @@ impl LinkKind {
         LinkKind::Blob,
         LinkKind::Join,
     ];
+
+    /// Returns whether the link carries files, which must not use up the streams or the congestion window of Raft.
+    pub fn is_bulk(self) -> bool {
+        matches!(self, LinkKind::Snapshot | LinkKind::Archive | LinkKind::Blob)
+    }
 
     pub(crate) fn from_code(code: u8) -> Option<LinkKind> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == code)

@@ -1,10 +1,11 @@
-//! Links over QUIC: one outgoing connection per peer, and one stream per link. A join link has its own connection.
+//! Links over QUIC: one stream per link, and two outgoing connections per peer, of which one is for bulk transfers.
+//! A join link has its own connection.
 
 use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
 use crate::identity::{Identity, PublicKey};
 use crate::link::{INBOX_LINKS_MAX, Inbox, Link, LinkKind, Transport};
-use crate::settings::ConnectionSettings;
+use crate::settings::{ConnectionSettings, round_trips};
 use crate::socket::bind_endpoint;
 use crate::tls::TLS_NAME;
 use forge_event::NodeId;
@@ -21,9 +22,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The ALPN identifier of the peer protocol, which includes its version.
-const PROTOCOL: &[u8] = b"forge-peer/4";
+const PROTOCOL: &[u8] = b"forge-peer/5";
 /// Timeout for a handshake, and for opening a link.
-pub(crate) const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_DEADLINE: Duration = round_trips(2);
+/// A bulk link may have to wait until another ends.
+const BULK_OPEN_DEADLINE: Duration = Duration::from_secs(60);
 const CLOSE_DEADLINE: Duration = Duration::from_millis(250);
 /// How long a peer's address is tried before its alternatives are tried as well.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -36,7 +39,7 @@ const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: 256,
     stream_window_bytes: 4 << 20,
     window_bytes: 64 << 20,
-    idle_timeout: Duration::from_secs(3),
+    idle_timeout: round_trips(3),
     keep_alive: Some(Duration::from_millis(500)),
 };
 /// Upper bound for path MTU discovery, matching a jumbo frame. A 64 KiB batch then takes 8 packets instead of the 45 it
@@ -63,8 +66,8 @@ pub trait Directory: Send + Sync + 'static {
 /// The production [`Transport`].
 pub struct QuicTransport {
     dialer: Dialer,
-    /// The request queue of each peer's [`Dialer::keep_connected`] task.
-    peers: Mutex<HashMap<NodeId, mpsc::Sender<Waiting>>>,
+    /// The request queue of each [`Dialer::keep_connected`] task, by peer and by whether it is for bulk transfers.
+    peers: Mutex<HashMap<(NodeId, bool), mpsc::Sender<Waiting>>>,
 }
 
 /// A caller waiting for a connection.
@@ -131,10 +134,10 @@ impl QuicTransport {
     }
 
     /// Requests the connection to a peer, connecting first if necessary.
-    fn connection(&self, to: NodeId) -> io::Result<oneshot::Receiver<io::Result<Connection>>> {
+    fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Connection>>> {
         let queue = {
             let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-            let queue = peers.entry(to).or_insert_with(|| {
+            let queue = peers.entry((to, kind.is_bulk())).or_insert_with(|| {
                 let (queue, waiting) = mpsc::channel(WAITING_MAX);
                 self.dialer.runtime.spawn(self.dialer.clone().keep_connected(to, waiting));
                 queue
@@ -221,7 +224,7 @@ impl Transport for QuicTransport {
                 open(&dialer.find(to, &address, pin).await?, kind).await
             });
         }
-        let connection = self.connection(to);
+        let connection = self.connection(to, kind);
         Box::pin(async move {
             let connection = connection?.await.unwrap_or_else(|_| Err(io::ErrorKind::NotConnected.into()))?;
             open(&connection, kind).await
@@ -234,8 +237,10 @@ fn not_in_directory(node: NodeId) -> io::Error {
 }
 
 async fn open(connection: &Connection, kind: LinkKind) -> io::Result<Link> {
-    let opened = timeout(CONNECT_DEADLINE, async {
+    let opened = timeout(if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE }, async {
         let (mut send, recv) = connection.open_bi().await.map_err(io::Error::from)?;
+        // A follower that is catching up gets megabytes of entries.
+        send.set_priority(if kind == LinkKind::Append { -1 } else { 0 })?;
         send.write_all(&[kind as u8]).await.map_err(write_error)?;
         io::Result::Ok(Link::new(Box::new(QuicSender(send)), Box::new(QuicReceiver::new(recv))))
     });

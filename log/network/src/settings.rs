@@ -1,7 +1,17 @@
 //! QUIC connection settings.
 
+use crate::congestion::LossTolerantConfig;
 use quinn::{TransportConfig, VarInt};
+use std::sync::Arc;
 use std::time::Duration;
+
+/// The longest round trip between nodes that timeouts allow for: 300 ms of distance, plus full queues or a lost packet.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the timeout for an exchange of small messages that takes `count` round trips.
+pub const fn round_trips(count: u32) -> Duration {
+    ROUND_TRIP_MAX.saturating_mul(count)
+}
 
 /// The settings that differ between peer connections and agent connections.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +40,7 @@ impl ConnectionSettings {
             .receive_window(VarInt::from_u32(self.window_bytes))
             .send_window(u64::from(self.window_bytes))
             .datagram_receive_buffer_size(None)
+            .congestion_controller_factory(Arc::new(LossTolerantConfig::default()))
             .max_idle_timeout(Some(idle_timeout))
             .keep_alive_interval(self.keep_alive);
         transport

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Timeout for each message.
-const MESSAGE_DEADLINE: Duration = Duration::from_secs(10);
+const MESSAGE_DEADLINE: Duration = Duration::from_secs(60);
 /// Delay before asking the peers again.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Bytes of file data per message.

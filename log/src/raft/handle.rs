@@ -203,10 +203,12 @@ impl Core {
             *last = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
                 let mut client = PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(leader));
-                let rpc_timeout = Duration::from_millis(self.timing.election_ms_max);
-                if let Ok(RaftResponse::ReadIndex(Ok(index))) =
-                    client.request(RaftRequest::ReadIndex, rpc_timeout).await
-                {
+                let mut role = self.role.subscribe();
+                let response = tokio::select! { biased;
+                    response = client.request(RaftRequest::ReadIndex, forge_network::round_trips(3)) => response.ok(),
+                    _ = role.changed() => None,
+                };
+                if let Some(RaftResponse::ReadIndex(Ok(index))) = response {
                     return self.reach(index).await;
                 }
             }

@@ -6,15 +6,17 @@ mod proposals;
 mod recover;
 mod replicas;
 mod roles;
+mod timers;
 
 pub use recover::make_sole_voter;
 pub(crate) use roles::Metrics;
 
 use crate::apply::{AppliedProgress, Applier};
 use crate::archive::{Archive, ArchiveTask};
+use crate::election::{LEADER_LEASE, SharedTimer};
 use crate::log::Fault;
 use crate::machine::Machine;
-use crate::options::{Executor, Options, Timing};
+use crate::options::{Executor, Options};
 use crate::role::{Role, RoleState};
 use crate::rpc::client::Network;
 use crate::rpc::server::Server;
@@ -38,6 +40,8 @@ use tokio::task::JoinSet;
 const APPEND_ENTRIES_MAX: u64 = 512;
 /// A peer that lags by this many entries is sent a snapshot instead.
 const SNAPSHOT_LAG_ENTRIES: u64 = 20_000;
+/// Timeout for each step of a snapshot transfer.
+const SNAPSHOT_STEP_MS: u64 = 60_000;
 /// How often free disk space is checked while nothing is being written.
 const SPACE_CHECK: Duration = Duration::from_millis(250);
 
@@ -75,7 +79,6 @@ struct Core {
     fault: watch::Sender<Option<Fault>>,
     stopped: watch::Sender<bool>,
     tasks: Mutex<JoinSet<()>>,
-    timing: Timing,
     purge_keep_entries: u64,
     /// Each running backup holds a clone, which keeps the log from being purged.
     backups: Arc<()>,
@@ -104,7 +107,7 @@ impl RaftLog {
     ) -> Result<(Arc<RaftLog>, Inbox), OpenError> {
         let fault = watch::Sender::new(None);
         let store = LogStore::open(&options, fault.clone()).map_err(OpenError::Store)?;
-        let Options { node, files, executor, timing, segment_events, purge_keep_entries, .. } = options;
+        let Options { node, files, executor, segment_events, purge_keep_entries, .. } = options;
         // Opening the store locked the directory, so no other process is using these files.
         for leftover in files.list("received").map_err(OpenError::Store)? {
             files.remove(&format!("received/{leftover}")).map_err(OpenError::Store)?;
@@ -122,7 +125,7 @@ impl RaftLog {
             fault.clone(),
         );
         let witness = Arc::new(Witness::open(node, store.clone(), &*files).map_err(OpenError::Store)?);
-        let config = Arc::new(Config { enable_elect: !witness.is_repairing(), ..config(&timing)? });
+        let (config, timer) = (Arc::new(config()?), SharedTimer::new(tokio::time::Instant::now()));
         let network = Network {
             transport: transport.clone(),
             witness: witness.clone(),
@@ -138,7 +141,13 @@ impl RaftLog {
         let mut tasks = JoinSet::new();
         let (hub, hub_inbox) = mpsc::channel(INBOX_LINKS_MAX);
         tasks.spawn(replicas::save(witness.clone(), files.clone(), executor.clone()));
+        if !witness.is_repairing() {
+            // A sole voter need not wait. With others, the pre-vote fails if they have a leader.
+            raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
+        }
+        tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone()));
         let server = Server {
+            timer,
             raft: raft.clone(),
             store: store.clone(),
             witness: witness.clone(),
@@ -179,7 +188,6 @@ impl RaftLog {
             fault,
             stopped,
             tasks: Mutex::new(tasks),
-            timing,
             purge_keep_entries,
             backups: Arc::default(),
         };
@@ -201,13 +209,18 @@ impl Core {
     }
 }
 
-fn config(timing: &Timing) -> Result<Config, OpenError> {
+fn config() -> Result<Config, OpenError> {
+    let lease_ms = LEADER_LEASE.as_millis() as u64;
     let config = Config {
         cluster_name: "forge".into(),
-        heartbeat_interval: timing.heartbeat_ms,
-        election_timeout_min: timing.election_ms_min,
-        election_timeout_max: timing.election_ms_max,
-        install_snapshot_timeout: timing.snapshot_ms_max,
+        // See `timers.rs`. What is left of the next three is the timeout of a heartbeat, that of a vote, and the lease.
+        // They have to be in ascending order.
+        enable_heartbeat: false,
+        enable_elect: false,
+        heartbeat_interval: lease_ms - 2,
+        election_timeout_min: lease_ms - 1,
+        election_timeout_max: lease_ms,
+        install_snapshot_timeout: SNAPSHOT_STEP_MS,
         max_payload_entries: APPEND_ENTRIES_MAX,
         replication_lag_threshold: SNAPSHOT_LAG_ENTRIES,
         // The hub decides when to snapshot and purge, because openraft is unaware of the archive.

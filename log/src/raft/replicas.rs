@@ -5,6 +5,7 @@ use crate::files::Files;
 use crate::log::Log;
 use crate::options::Executor;
 use crate::witness::Witness;
+use forge_network::round_trips;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, LogIdOptionExt};
 use std::collections::BTreeMap;
@@ -17,9 +18,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the witness record is saved if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to catch up with a leader.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = round_trips(4);
 /// A member that has been silent for this long is down rather than stalled.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = round_trips(1);
 
 /// On the leader, the end of each member's log and when it last had no reason to be further.
 #[derive(Default)]
@@ -41,12 +42,10 @@ pub async fn follow(core: Weak<Core>) {
     while let Some(core) = core.upgrade() {
         sample(&core);
         if core.witness.is_repairing() {
-            core.raft.runtime_config().elect(false);
             // Passing a barrier proves that this node has everything committed so far, and knows the current term.
             let barrier = RaftLog { core: core.clone() }.read_barrier(CATCH_UP_TIMEOUT);
             if barrier.await.is_ok() {
                 core.witness.repaired();
-                core.raft.runtime_config().elect(true);
             }
         }
         drop(core);

@@ -38,8 +38,8 @@ const IN_FLIGHT_MAX: usize = 64;
 /// A new commit index is piggybacked on the next entries, or sent alone after this delay. Under steady load this halves
 /// the number of messages per batch and cuts a single writer's latency by 25%.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
-/// Multiplier for openraft's append timeout, to allow for the follower's fsync.
-const APPEND_TIMEOUT_FACTOR: u32 = 8;
+/// Timeout for the response to the oldest append in flight, which includes the follower's fsync.
+const APPEND_TIMEOUT: Duration = forge_network::round_trips(4);
 
 /// Creates one client per peer and purpose.
 pub struct Network {
@@ -175,7 +175,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let result = self.append_one(&request, option.soft_ttl()).await.map_err(unreachable)?;
+        let result = self.append_one(&request, option.hard_ttl()).await.map_err(unreachable)?;
         Ok(result.into())
     }
 
@@ -188,7 +188,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         let Some(ends) = self.ends.clone() else {
-            let deadline = option.soft_ttl();
+            let deadline = option.hard_ttl();
             let one_by_one = stream::unfold((self, Some(input)), move |(client, input)| async move {
                 let mut input = input?;
                 let request = input.next().await?;
@@ -199,12 +199,9 @@ impl RaftNetworkV2<Types> for PeerClient {
             return Box::pin(async move { Ok(one_by_one.boxed()) });
         };
         Box::pin(async move {
-            let rpc_timeout = option.hard_ttl() * APPEND_TIMEOUT_FACTOR;
             let link =
-                within(rpc_timeout, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
-            Ok(pipeline(link, input, ends, self.witness.held(), rpc_timeout)
-                .map(|item| item.map_err(unreachable))
-                .boxed())
+                within(APPEND_TIMEOUT, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
+            Ok(pipeline(link, input, ends, self.witness.held()).map(|item| item.map_err(unreachable)).boxed())
         })
     }
 
@@ -214,7 +211,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = RaftRequest::Vote(self.encoded_vote(&request));
-        self.request_vote(request, option.soft_ttl()).await.map_err(unreachable)
+        self.request_vote(request, option.hard_ttl()).await.map_err(unreachable)
     }
 
     async fn pre_vote(
@@ -223,7 +220,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = RaftRequest::PreVote(self.encoded_vote(&request));
-        self.request_vote(request, option.soft_ttl()).await.map_err(unreachable)
+        self.request_vote(request, option.hard_ttl()).await.map_err(unreachable)
     }
 
     async fn full_snapshot(
@@ -254,7 +251,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             to: *request.to_node_id(),
             last: request.last_log_id().copied(),
         };
-        match self.request(transfer, option.soft_ttl()).await.map_err(unreachable)? {
+        match self.request(transfer, option.hard_ttl()).await.map_err(unreachable)? {
             RaftResponse::Transfer(result) => Ok(result.map_err(|rejected| match rejected {
                 TransferRejection::Vote { expected, actual } => {
                     TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() }
@@ -283,7 +280,6 @@ fn pipeline<S>(
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
     mut held: Held,
-    rpc_timeout: Duration,
 ) -> impl Stream<Item = io::Result<StreamAppendResult<Types>>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -298,7 +294,7 @@ where
                 return;
             }
             let message = encode_append(number, &request, std::mem::take(&mut held));
-            let sent = within(rpc_timeout, send_message(&mut *sender, &message)).await;
+            let sent = within(APPEND_TIMEOUT, send_message(&mut *sender, &message)).await;
             drop(message);
             if let Err(error) = sent {
                 tracing::debug!(%error, "failed to send an append");
@@ -314,7 +310,7 @@ where
         let (mut receiver, mut requests, sending) = state?;
         let number: u64 = requests.recv().await?;
         let result = async {
-            let message = within(rpc_timeout, recv_message(&mut *receiver)).await?;
+            let message = within(APPEND_TIMEOUT, recv_message(&mut *receiver)).await?;
             let message = message.ok_or(io::ErrorKind::UnexpectedEof)?;
             let response: Numbered<AppendResponse> = decode_message(&message, "an append response")?;
             if response.number != number {

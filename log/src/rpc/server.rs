@@ -8,6 +8,7 @@ use super::wire::{
 };
 use crate::apply::{AppliedPosition, Applier, as_snapshot};
 use crate::archive::Archive;
+use crate::election::SharedTimer;
 use crate::encoding::{EncodedVote, to_bytes};
 use crate::files::Files;
 use crate::options::Executor;
@@ -20,7 +21,7 @@ use forge_network::{FrameReceiver, Inbox, Incoming, Link, LinkKind, Peer};
 use futures::{StreamExt, stream};
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest};
-use openraft::{Raft, ReadPolicy};
+use openraft::{LinearizerOption, Raft, ReadPolicy};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,6 +40,7 @@ const SPACE_WAIT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Server {
     pub raft: Raft<Types, Applier>,
+    pub timer: SharedTimer,
     pub store: LogStore,
     pub witness: Arc<Witness>,
     pub files: Arc<dyn Files>,
@@ -144,6 +146,7 @@ impl Server {
     async fn heartbeats(&self, from: NodeId, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         while let Some((number, request)) = self.next_append(from, receiver).await? {
+            self.timer.lock().heartbeat(request.vote.leader_id.term, tokio::time::Instant::now());
             let (prev, last) = (request.prev_log_id, request.entries.last().map(|e| e.log_id));
             let last = last.or(prev);
             let body = match self.raft.append_entries(request).await {
@@ -244,7 +247,9 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
 
 /// Returns the Raft index that a linearizable read must wait for, or `Err(leader)` if this node is not the leader.
 pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, Option<u64>>> {
-    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+    // The heartbeat that confirms the read has to wait for the one in flight.
+    let confirmed = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(forge_network::round_trips(2));
+    match raft.get_read_linearizer(confirmed).await {
         Ok(linearizer) => Ok(Ok(linearizer.read_log_id().index())),
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Ok(Err(forward.leader_id)),
         Err(error) => Err(other(error)),

@@ -12,14 +12,6 @@ pub fn is_full() -> bool {
     std::env::var_os("FORGE_FULL").is_some_and(|value| value == "1")
 }
 
-/// Returns the environment variable that slows down Raft in a test's nodes, unless this is a [full](is_full) run.
-///
-/// With the default timeouts, unoptimized nodes spend much of their CPU time on heartbeats, and hold elections whenever
-/// the machine is busy.
-pub fn raft_multiplier() -> (&'static str, &'static str) {
-    ("FORGE_RAFT_MULTIPLIER", if is_full() { "1" } else { "3" })
-}
-
 /// Reports that the current test, or a part of it, cannot run on this machine.
 ///
 /// # Panics

@@ -96,7 +96,7 @@ const MEMBERS: &[Column<Member>] = &[
     with_symbol(field!("STATE", state)),
     field!("LAG", lag),
     column("FILES", |member| member.files.as_ref().map_or(NONE.into(), MemberFiles::progress)),
-    field!("RTT (ms)", rtt_ms),
+    column("RTT (ms)", |member| member.round_trips().unwrap_or(NONE.into())),
     column("DISK FREE", |member| member.disk_free.map_or(NONE.into(), bytes)),
     field!("VERSION", version),
     field!("ADDRESS", addr),

@@ -64,7 +64,6 @@ impl Home {
         for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT"] {
             command.env_remove(name);
         }
-        command.envs([forge_test_support::raft_multiplier()]);
         command.env("FORGE_CONFIG_DIR", self.path("contexts")).args(arguments).stdin(Stdio::null());
         command
     }

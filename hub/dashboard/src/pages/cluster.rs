@@ -23,7 +23,7 @@ const COLUMNS: [(&str, &str); 9] = [
     ("Address", "hide-sm"),
     ("Lag", "num"),
     ("Files", "num"),
-    ("RTT", "num hide-sm"),
+    ("RTT (ms)", "hide-sm"),
     ("Free disk", "num hide-sm"),
     ("Version", "hide-md"),
 ];
@@ -115,7 +115,7 @@ fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
             td class="id muted hide-sm" { (member.addr) }
             td class="num" title="Raft log entries behind the leader" { (member.lag.map_or(MISSING.into(), grouped)) }
             td class="num" { (member.files.as_ref().map_or(MISSING.into(), MemberFiles::progress)) }
-            td class="num hide-sm" { (member.rtt_ms.map_or(MISSING.into(), |ms| format!("{ms:.1} ms"))) }
+            td class="hide-sm" { (member.round_trips().unwrap_or(MISSING.into())) }
             td class="num hide-sm" { (member.disk_free.map_or(MISSING.into(), bytes)) }
             td class="muted hide-md" { (member.version.as_deref().unwrap_or(MISSING)) }
             @if has_actions {

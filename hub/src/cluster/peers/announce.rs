@@ -20,9 +20,9 @@ use tracing::{info, warn};
 const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for reaching the process that the cluster knows as the announced node.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = forge_network::round_trips(2);
 /// Timeout for telling a peer about a shutdown.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+const FAREWELL_TIMEOUT: Duration = forge_network::round_trips(1);
 
 /// Identifies a process. A node draws a new one whenever it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Timeout for opening a link to the leader.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = forge_network::round_trips(2);
 /// How long to keep listening to a deposed leader, which may still acknowledge commands it committed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 /// How long to retry a leadership transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = forge_network::round_trips(4);
 /// How long a leader that is shutting down tries to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long it waits for a successor to stand for election before it asks again.

@@ -92,6 +92,7 @@ impl Peers {
             version: env!("CARGO_PKG_VERSION").into(),
             disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
             wall: self.hub.clock().now(),
+            round_trips: self.statuses.round_trips(),
         }
     }
 }

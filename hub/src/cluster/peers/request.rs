@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout for a round trip.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(2);
 /// Replaces that for an announcement, whose receiver contacts the sender and may read or write the log.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -83,6 +83,8 @@ pub struct NodeInfo {
     pub disk_free_bytes: Option<u64>,
     /// Its wall-clock time when it responded.
     pub wall: Timestamp,
+    /// Its round-trip time to each of the other nodes.
+    pub round_trips: std::collections::BTreeMap<NodeId, Duration>,
 }
 
 /// A peer's [`NodeInfo`], with timing measured by this node.

@@ -1,6 +1,8 @@
 //! Polls the other nodes once per second for their status and for the progress of running shards.
 
-use super::request::{MemberStatus, NodeStatus, PeerRequest, PeerResponse, request, request_node_info};
+use super::request::{
+    MemberStatus, NodeStatus, PeerRequest, PeerResponse, RESPONSE_TIMEOUT, request, request_node_info,
+};
 use super::{Peers, RunId};
 use crate::handle::Hub;
 use forge_event::{NodeId, Term};
@@ -14,14 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a status request.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Cached statuses expire after this long.
 const STATUS_AGE_MAX: Duration = Duration::from_secs(5);
 /// How often to check that there is a leader with a quorum.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for that check. Long enough for an election to complete.
-const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_PROBE_TIMEOUT: Duration = forge_network::round_trips(4);
 
 /// The last known status of the other nodes.
 #[derive(Debug, Default)]
@@ -48,6 +48,12 @@ impl PeerStatuses {
     pub fn of(&self, node: NodeId) -> Option<NodeStatus> {
         let seen = self.state().nodes.get(&node).cloned();
         seen.filter(|seen| seen.received_at.elapsed() <= STATUS_AGE_MAX)
+    }
+
+    /// Returns the round-trip time to each node that has responded recently.
+    pub(super) fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        let is_recent = |(_, seen): &(_, &NodeStatus)| seen.received_at.elapsed() <= STATUS_AGE_MAX;
+        self.state().nodes.iter().filter(is_recent).map(|(node, seen)| (*node, seen.rtt)).collect()
     }
 
     /// Returns whether polling has been running long enough to have reached every live node.
@@ -173,7 +179,7 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
             lost_at = Some(Instant::now());
             warn!(
                 last = %name(last_leader),
-                "no leader with a quorum, writes are blocked; restart the missing nodes or see `forge hub recover --help`"
+                "no leader with a quorum, writes are blocked; check that most nodes are running and can reach each other"
             );
         }
         sleep(LEADER_POLL_INTERVAL).await;

@@ -134,6 +134,7 @@ impl View<'_> {
         let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
         let (info, state) = (self.rest.peers.info_of(id), self.rest.peers.state_of(id, self.seen, self.status));
         let info = info.as_ref();
+        let round_trips = info.into_iter().flat_map(|info| &info.round_trips);
         Member {
             id: id.to_string(),
             addr: node.addresses.rest.clone(),
@@ -144,6 +145,7 @@ impl View<'_> {
             lag: seen.and_then(|m| m.lag),
             last_contact_ms: seen.and_then(|m| m.heard_ms),
             rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
+            peer_rtt_ms: round_trips.map(|(to, rtt)| (to.to_string(), rtt.as_micros() as f64 / 1000.0)).collect(),
             disk_free: info.and_then(|info| info.disk_free_bytes),
             version: info.map(|info| info.version.clone()),
             agents: node.addresses.agents.clone(),

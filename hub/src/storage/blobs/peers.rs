@@ -19,10 +19,12 @@ use tokio::time::{Instant, timeout};
 const FRAME_BYTES: u64 = forge_protocol::blocks::BLOCK_BYTES;
 /// How often a node is asked for a blob. One whose copy turns out to be corrupt no longer has it the next time.
 const TRIES_MAX: usize = 3;
-/// Timeout for sending or receiving a frame.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for a concurrent transfer of the same blob, and how often to poll it.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for receiving a frame, on a connection that it may share with a hundred other transfers.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a sender, which has up to 16 frames in its buffer and cannot see them arrive. If they stall, the receiver
+/// closes the link much sooner.
+const SEND_TIMEOUT: Duration = FRAME_TIMEOUT.saturating_mul(16);
+/// How often a concurrent transfer of the same blob is polled.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// While a quorum is incomplete, the voters that have the blob confirm it this often, so that they do not sweep it.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
@@ -107,27 +109,27 @@ async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::R
     };
     send(&file, link, from).await?;
     // The peer closes the link once it has received everything.
-    timeout(FRAME_TIMEOUT, link.recv()).await?.map(drop)
+    timeout(SEND_TIMEOUT, link.recv()).await?.map(drop)
 }
 
 async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<()> {
     while at < file.bytes() {
         let frame = transfer::read(file, at..file.bytes(), FRAME_BYTES).await?;
         at += frame.len() as u64;
-        timeout(FRAME_TIMEOUT, link.send(frame)).await??;
+        timeout(SEND_TIMEOUT, link.send(frame)).await??;
     }
     Ok(())
 }
 
-/// Waits for any concurrent transfer of this blob to finish.
+/// Waits for any concurrent transfer of this blob to finish or to stall. In that case, the caller finds the blob still busy.
 pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
-    let over = async {
-        while dir.is_busy(OWNER, digest) {
-            tokio::time::sleep(BUSY_POLL_INTERVAL).await;
+    let (mut received, mut since) = (0, Instant::now());
+    while dir.is_busy(OWNER, digest) && since.elapsed() < FRAME_TIMEOUT {
+        tokio::time::sleep(BUSY_POLL_INTERVAL).await;
+        if std::mem::replace(&mut received, dir.uploaded(OWNER, digest)) != received {
+            since = Instant::now();
         }
-    };
-    // On timeout, the caller will find the blob still busy.
-    let _ = timeout(BUSY_TIMEOUT, over).await;
+    }
 }
 
 async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
@@ -172,7 +174,7 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
     let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
     send_message(&mut link, &BlobRequest::Put { digest, bytes, is_repeat }).await?;
     // A concurrent transfer of the same blob may delay the response.
-    let first = recv_response(&mut link, BUSY_TIMEOUT + FRAME_TIMEOUT).await?;
+    let first = recv_response(&mut link, SEND_TIMEOUT).await?;
     match first {
         BlobResponse::Stored => return Ok(()),
         BlobResponse::Send { from } if from <= bytes => {
@@ -180,7 +182,7 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
         }
         _ => return Err(bad("peer cannot accept the blob right now")),
     }
-    match recv_response(&mut link, FRAME_TIMEOUT).await? {
+    match recv_response(&mut link, SEND_TIMEOUT).await? {
         BlobResponse::Stored => Ok(()),
         _ => Err(bad("peer did not store the blob")),
     }

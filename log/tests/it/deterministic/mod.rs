@@ -10,9 +10,7 @@ use bytes::Bytes;
 use disk::VirtualDisk;
 use forge_event::{Head, NodeId};
 use forge_log::files::{FileWriter, Files, RealFiles};
-use forge_log::{
-    AppendRejection, Appended, Disk, Executor, Log, Options, RaftLog, RoleState, Timing, seed_this_thread,
-};
+use forge_log::{AppendRejection, Appended, Disk, Executor, Log, Options, RaftLog, RoleState, seed_this_thread};
 use forge_network::{FrameReceiver, FrameSender, Inbox, Incoming, Link, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -91,7 +89,6 @@ async fn start_with(
         disk: Disk::Backend(Arc::new(disk)),
         files,
         executor: Executor::Inline { commit_latency: Arc::new(|| Duration::from_millis(1)) },
-        timing: Timing::default(),
         on_fsync: None,
         reserve_bytes,
         segment_events: 32,

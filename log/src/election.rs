@@ -1,0 +1,144 @@
+//! Decides when a follower starts an election.
+//!
+//! A leader sends its next heartbeat only after the response to the last one, so the gap between two of them grows with
+//! the round-trip time, with packet loss and with the load on either machine. The timeout follows that gap, like an
+//! accrual failure detector (Hayashibara et al., 2004).
+
+use forge_event::Term;
+use forge_network::ROUND_TRIP_MAX;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The shortest gap between two heartbeats of an idle leader.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
+/// A node votes for nobody else for this long after it has heard from a leader.
+pub const LEADER_LEASE: Duration = ROUND_TRIP_MAX;
+/// The time constant with which a long gap is forgotten.
+const MEMORY: Duration = Duration::from_secs(10);
+
+/// The election timer of one node. Pure.
+#[derive(Debug)]
+pub struct ElectionTimer {
+    term: Term,
+    /// The last heartbeat in this term.
+    heard_at: Option<Instant>,
+    /// The longest recent gap between heartbeats.
+    gap: Duration,
+    /// The number of elections that this node has started since the last heartbeat.
+    campaign_count: u32,
+    /// The start of the random part of the timeout.
+    due: Instant,
+    polled_at: Instant,
+}
+
+impl ElectionTimer {
+    pub fn new(now: Instant) -> ElectionTimer {
+        ElectionTimer { term: 0, heard_at: None, gap: HEARTBEAT_INTERVAL, campaign_count: 0, due: now, polled_at: now }
+    }
+
+    /// Records a heartbeat from the leader of `term`.
+    pub fn heartbeat(&mut self, term: Term, now: Instant) {
+        self.enter(term, now);
+        if term == self.term {
+            let gap = self.heard_at.replace(now).map_or(Duration::ZERO, |last| now - last).min(ROUND_TRIP_MAX);
+            self.gap = self.gap.mul_f64(1.0 - gap.div_duration_f64(MEMORY)).max(gap).max(HEARTBEAT_INTERVAL);
+            (self.campaign_count, self.due) = (0, now + LEADER_LEASE + (self.gap - HEARTBEAT_INTERVAL));
+        }
+    }
+
+    /// Returns how long to wait before the next call, or `None` if the node should start an election now.
+    ///
+    /// `term` is the node's current one. `jitter` is from 0 to 1, and has to be drawn again after each election.
+    pub fn poll(&mut self, term: Term, jitter: f64, now: Instant) -> Option<Duration> {
+        // A node that was not running cannot blame the leader for the silence.
+        if now - std::mem::replace(&mut self.polled_at, now) > 2 * HEARTBEAT_INTERVAL {
+            self.postpone(now);
+        }
+        self.enter(term, now);
+        let left = (self.due + self.election_time().mul_f64(jitter)).saturating_duration_since(now);
+        if !left.is_zero() {
+            return Some(left.min(HEARTBEAT_INTERVAL));
+        }
+        self.campaign_count = self.campaign_count.saturating_add(1);
+        self.postpone(now);
+        None
+    }
+
+    fn enter(&mut self, term: Term, now: Instant) {
+        if term > self.term {
+            (self.term, self.heard_at) = (term, None);
+            self.postpone(now);
+        }
+    }
+
+    /// Leaves time for an election that has just started.
+    fn postpone(&mut self, now: Instant) {
+        self.due = self.due.max(now + self.election_time());
+    }
+
+    /// Returns the time of a pre-vote and a vote. It grows while elections fail, since the delay may be unknown.
+    fn election_time(&self) -> Duration {
+        (2 * self.gap).saturating_mul(self.campaign_count.max(1)).min(ROUND_TRIP_MAX)
+    }
+}
+
+/// An [`ElectionTimer`] that the task which receives heartbeats shares with the one that starts elections.
+#[derive(Clone)]
+pub struct SharedTimer(Arc<Mutex<ElectionTimer>>);
+
+impl SharedTimer {
+    pub fn new(now: Instant) -> SharedTimer {
+        SharedTimer(Arc::new(Mutex::new(ElectionTimer::new(now))))
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, ElectionTimer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a timer after heartbeats with these gaps, and the time of the last one.
+    fn after(gaps_ms: &[u64]) -> (ElectionTimer, Instant) {
+        let mut now = Instant::now();
+        let mut timer = ElectionTimer::new(now);
+        for gap in [0].iter().chain(gaps_ms) {
+            now += Duration::from_millis(*gap);
+            timer.heartbeat(2, now);
+            timer.poll(2, 0.0, now);
+        }
+        (timer, now)
+    }
+
+    fn timeout_ms((mut timer, start): (ElectionTimer, Instant), jitter: f64) -> u128 {
+        let mut now = start;
+        while let Some(wait) = timer.poll(2, jitter, now) {
+            now += wait;
+        }
+        (now - start).as_millis()
+    }
+
+    #[test]
+    fn timeout_follows_the_longest_recent_gap() {
+        let range = |gaps: &[u64]| [0.0, 1.0].map(|jitter| timeout_ms(after(gaps), jitter));
+        assert_eq!(range(&[150, 150]), [1000, 1300]);
+        assert_eq!(range(&[300, 900]), [1750, 2750]);
+        assert_eq!(range(&[&[900][..], &[150; 200]].concat()), [1000, 1300]);
+    }
+
+    #[test]
+    fn own_pause_starts_no_election() {
+        let (timer, heard) = after(&[150]);
+        assert_eq!(timeout_ms((timer, heard + Duration::from_secs(60)), 0.0), 300);
+    }
+
+    #[test]
+    fn deposed_leader_delays_no_election() {
+        let (mut timer, heard) = after(&[150]);
+        timer.heartbeat(1, heard + Duration::from_millis(900));
+        assert_eq!(timeout_ms((timer, heard), 0.0), 1000);
+    }
+}

@@ -1,0 +1,37 @@
+//! Triggers heartbeats and elections. openraft's own timers are fixed, and would also limit the round-trip time.
+
+use crate::apply::Applier;
+use crate::election::{HEARTBEAT_INTERVAL, SharedTimer};
+use crate::runtime::ForgeRuntime;
+use crate::types::Types;
+use crate::witness::Witness;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{AsyncRuntime, Raft};
+use rand::RngExt;
+use std::sync::Arc;
+use tokio::time::{Instant, sleep};
+
+/// Runs until Raft stops.
+pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>) {
+    let draw = || ForgeRuntime::thread_rng().random::<f64>();
+    let (metrics, mut jitter) = (raft.metrics(), draw());
+    loop {
+        let (term, is_leader) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.current_term, metrics.state.is_leader())
+        };
+        let wait = if is_leader { Some(HEARTBEAT_INTERVAL) } else { timer.lock().poll(term, jitter, Instant::now()) };
+        let triggered = match wait {
+            _ if is_leader => raft.trigger().heartbeat().await,
+            None if !witness.is_repairing() => {
+                jitter = draw();
+                raft.trigger().elect(true).await
+            }
+            _ => Ok(()),
+        };
+        if triggered.is_err() {
+            return;
+        }
+        sleep(wait.unwrap_or(HEARTBEAT_INTERVAL)).await;
+    }
+}
