@@ -13,7 +13,7 @@ mod tree;
 
 pub use costs::ShardCosts;
 pub use fault::Fault;
-pub use needs::{Column, TaskNeeds};
+pub use needs::{Column, Inputs, TaskNeeds};
 pub use policy::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 pub use reducer::{Accumulator, Estimate, Reducer};
 pub use tasks::{TaskAdapter, TaskOutcome, TaskVerdict};

@@ -18,7 +18,7 @@ use futures::TryStreamExt;
 use std::time::Duration;
 
 /// Time after which a request is retried.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What authorises a request.
 #[derive(Clone, Debug)]
@@ -114,10 +114,8 @@ async fn authorise(
 pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<(), TransferError> {
     let (digest, bytes) = (Digest::of(&body), body.len() as u64);
     let uploader = authorise((&hub, &store), &access, "PUT", &digest).await?;
-    let (writer, owner) = match uploader {
-        Some((agent, lease)) => (Writer::Agent { agent, lease, digest }, format!("{PROJECT}-{lease}")),
-        None => (Writer::Client { digest }, PROJECT.to_string()),
-    };
+    let partial = forge_hub::storage::blobs::Partial { project: PROJECT, uploader, digest, part: None };
+    let (writer, owner) = (Writer::Upload(partial), partial.owner());
     let mut reservation = store.reserve(PROJECT, writer);
     reservation.grow_to(bytes).map_err(|error| match error {
         LimitError::Quota { .. } | LimitError::Attempt { .. } => TransferError::OverQuota,

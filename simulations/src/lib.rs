@@ -57,7 +57,9 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 25] = [
+pub const WORKLOADS: [&str; 27] = [
+    "wide-area network",
+    "task moved",
     "calls batched",
     "tasks added",
     "task cancelled",

@@ -191,6 +191,7 @@ impl Inner {
                     RequeueReason::TaskFailed => trace.count_workload("task retried"),
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),
+                    RequeueReason::Moved => trace.count_workload("task moved"),
                     RequeueReason::Unfunded => trace.count_workload("task out of credits"),
                     _ => {}
                 },

@@ -129,6 +129,8 @@ pub struct Plan {
     pub clients: u64,
     pub jobs_each: u64,
     pub conditions: LinkConditions,
+    /// Whether the endpoints are up to 300 ms apart, on links of limited bandwidth.
+    pub is_wide_area: bool,
     /// Clock skew per node, until its first restart.
     pub skews: Vec<Skew>,
     /// Faults with their start times in milliseconds, in ascending order.
@@ -178,6 +180,7 @@ impl Plan {
             agent_kinds,
             clients: 3,
             jobs_each: 18,
+            is_wide_area: seed.is_multiple_of(4),
             conditions,
             skews,
             schedule: schedule(rng, period_ms, period_count),

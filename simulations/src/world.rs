@@ -21,13 +21,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Timeout after the faults for all requests to get a response, in simulated time.
-const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for all jobs to finish. Leases of lost agents must expire first, and every leader change extends them.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Timeout for all nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a sweep to begin once the grace period has passed, and for expired jobs and blobs to be deleted before that.
 const SWEEP_SLACK: Duration = Duration::from_secs(20);
+/// Time for the elections that follow the last fault.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of polls between listings of the nodes' blob directories.
 const POLLS_PER_LISTING: u64 = 10;
@@ -92,6 +94,10 @@ async fn run_scenario(
     if let Some(long_shards) = plan.long_shards {
         long_shards.start(cluster, oracle).await?;
     }
+    if plan.is_wide_area {
+        network.set_geography(crate::network::Geography::wide_area(plan.seed));
+        trace.count_workload("wide-area network");
+    }
     let mut clients = JoinSet::new();
     for number in 1..=plan.clients {
         clients.spawn(Client::new(number, plan, (cluster, network, oracle, trace)).run());
@@ -118,6 +124,11 @@ async fn run_scenario(
     injector.run(plan).await;
     injector.heal().await;
     release.send_replace(true);
+    let settled = oracle.clone();
+    tasks.spawn(async move {
+        tokio::time::sleep(SETTLING_TIME).await;
+        settled.observe(&Observation::Settled);
+    });
     let answered = tokio::time::timeout(RESPONSES_TIMEOUT, async {
         while let Some(client) = clients.join_next().await {
             client.map_err(|e| format!("a client exited early: {e}"))?;

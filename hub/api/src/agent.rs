@@ -135,7 +135,12 @@ pub struct Agent {
     /// Whether the agent is connected and at least twice as slow as its class. At the end of a job, its shards get
     /// speculative attempts on other agents.
     pub slow: bool,
+    /// The round-trip time to its node.
     pub rtt_ms: f64,
+    /// The rate of its recent large downloads; null until it has had one.
+    pub download_bytes_per_s: Option<u32>,
+    /// Whether its connection runs through a WebSocket, because UDP is blocked.
+    pub tunnelled: bool,
     /// The share of its cores that are running shards, to within about a quarter. 0 while it is idle or offline.
     pub load_permille: u16,
     pub reliability_permille: u16,
@@ -192,7 +197,9 @@ impl Agent {
             window: worker.window,
             slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
             slow: worker.is_slow(),
-            rtt_ms: f64::from(worker.latency_us) / 1000.0,
+            rtt_ms: f64::from(worker.link.latency_us) / 1000.0,
+            download_bytes_per_s: Some(worker.link.download_bytes_per_s).filter(|rate| *rate > 0),
+            tunnelled: worker.link.is_tunnelled,
             load_permille: if agent.session.is_some() && worker.leases > 0 { worker.load_permille } else { 0 },
             reliability_permille: worker.reliability_permille,
             accepted: worker.accepted_count,
@@ -229,9 +236,12 @@ impl Agent {
         self.node.as_ref().map(|_| format!("{}%", self.load_permille / 10))
     }
 
-    /// Formats the round-trip time, or returns `None` if the agent is offline.
-    pub fn rtt(&self) -> Option<String> {
-        self.node.as_ref().map(|_| format!("{:.1} ms", self.rtt_ms))
+    /// Formats the transport, the round-trip time and the bandwidth, or returns `None` if the agent is offline.
+    pub fn link(&self) -> Option<String> {
+        let transport = if self.tunnelled { "tunnel" } else { "udp" };
+        let rate =
+            self.download_bytes_per_s.map(|rate| format!(", {} Mbit/s", rate.div_ceil(125_000))).unwrap_or_default();
+        self.node.as_ref().map(|_| format!("{transport}, {:.0} ms{rate}", self.rtt_ms.max(1.0)))
     }
 
     /// Lists the projects whose commands the agent runs, and on what terms.

@@ -16,6 +16,14 @@ use utoipa::ToSchema;
 pub const DIGESTS_MAX: usize = 1000;
 /// Set to `1` on an upload that belongs to the jobs that use it.
 pub const IMPLICIT_HEADER: &str = "forge-implicit";
+/// With `1`, a client accepts a redirect to the object store.
+pub const DIRECT_HEADER: &str = "forge-direct";
+/// Says which part of a blob an upload is, counting from 0.
+pub const PART_HEADER: &str = "forge-part";
+/// Has this many parts joined, in place of a body.
+pub const JOIN_HEADER: &str = "forge-join";
+/// Maximum number of parts of one blob.
+pub const PARTS_MAX: u64 = 8;
 /// Maximum number of jobs that are listed for one blob.
 const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.

@@ -156,7 +156,8 @@ impl AddTasksRequest {
         let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
         let options = TaskOptions::fields();
         inherited.retain(|name, _| {
-            ["batch_size", "deterministic", "seed"].contains(&name.as_str())
+            ["batch_size", "deterministic", "seed", "cpus_from", "memory_from", "time_limit_from"]
+                .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
         });
         let mut request = json!({"kind": job.kind, "spec": inherited});

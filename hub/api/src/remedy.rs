@@ -113,7 +113,10 @@ fn size(bytes: u64) -> String {
 
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
 pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Suggestion> {
-    let retry_with = |change, limits| Suggestion::retry(change, &id.to_string(), job.succeeded_task_count > 0, limits);
+    let retry_with = |change, limits| match job.stages.iter().any(|stage| stage.added_spec.is_some()) {
+        true => row!("{change}; tasks were added to this job, so that takes a new one"),
+        false => Suggestion::retry(change, &id.to_string(), job.succeeded_task_count > 0, limits),
+    };
     let retry = |change| retry_with(change, Vec::new());
     let Some(failure) = &job.error else { return Vec::new() };
     match failure {

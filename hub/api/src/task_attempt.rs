@@ -39,6 +39,7 @@ impl From<EndedAttempt> for EarlierAttempt {
             }
             Preempted => "stopped because its agent was shutting down".into(),
             Checkpointed => "saved a checkpoint".into(),
+            Moved => "moved to an agent that could start it sooner".into(),
             Unfunded => "stopped for lack of credits".into(),
             Revoked => "its agent left, or was no longer allowed to run it".into(),
             Expired => "its lease expired".into(),

@@ -3,18 +3,20 @@
 use crate::config::{Config, Notice};
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
+use crate::link::Link;
 use crate::request::{self, Request, Response};
 use forge_api::{Code, Problem};
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
-use reqwest::{Certificate, Method, RequestBuilder};
+use futures::{FutureExt, StreamExt};
+use reqwest::{Method, RequestBuilder};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node is preferred to the one before it only if it responds this much sooner, handshakes included.
+const NEARER_BY: Duration = Duration::from_millis(50);
 /// How long to wait for a response before reporting a delay.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
 /// Extra time for a response that the hub sends right at the deadline.
@@ -29,9 +31,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Any call can fail with [`Error::Problem`], [`Error::Unavailable`] or [`Error::InvalidResponse`].
 pub struct Client {
     pub(crate) config: Config,
-    http: reqwest::Client,
+    pub(crate) link: Link,
     /// Index of the node to try first.
-    pub(crate) current: AtomicUsize,
+    pub(crate) current: Arc<AtomicUsize>,
+    /// The search for the nearest node, once it has started.
+    search: OnceLock<Shared<BoxFuture<'static, ()>>>,
     discovered: Mutex<Vec<String>>,
     project: OnceLock<String>,
     deadline: OnceLock<Instant>,
@@ -51,21 +55,11 @@ impl Client {
         for url in &config.nodes {
             reqwest::Url::parse(url).map_err(|e| Error::Config(format!("invalid URL `{url}`: {e}")))?;
         }
-        // Fails only if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = || {
-            let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).tls_backend_rustls();
-            builder.user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
-        };
-        let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
-        let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
-        // The system's root certificates may be missing.
-        let needs_system_roots = config.ca_pem.is_none() && config.nodes.iter().any(|url| url.starts_with("https:"));
-        let http = needs_system_roots.then(|| builder().build().ok()).flatten();
         let random_key = || format!("{:032x}", rand::random::<u128>());
         Ok(Client {
-            http: http.map_or_else(|| builder().tls_certs_only(ca).build(), Ok).map_err(invalid_ca)?,
-            current: 0.into(),
+            link: Link::new(&config)?,
+            current: Arc::default(),
+            search: OnceLock::new(),
             discovered: Mutex::default(),
             project: OnceLock::new(),
             deadline: OnceLock::new(),
@@ -109,12 +103,41 @@ impl Client {
 
     /// Builds an authenticated request to `node`, without any timeout or retry.
     pub fn raw_request(&self, node: &str, method: Method, path: &str) -> RequestBuilder {
+        self.request_on(&self.link.shared, node, method, path)
+    }
+
+    /// Returns whether a node passes the health check at `path` in time.
+    pub(crate) fn is_up(&self, node: &str, path: &str, within: Duration) -> impl Future<Output = bool> + use<> {
+        let request = self.link.shared.get(format!("{node}{path}")).timeout(within);
+        async move { request.send().await.is_ok_and(|response| response.status().is_success()) }
+    }
+
+    /// Starts to look for the nearest node, the first time that it is called. The future resolves once that is current.
+    pub(crate) fn choose_node(&self) -> Shared<BoxFuture<'static, ()>> {
+        let Config { nodes, prefers_nearest, timeouts, .. } = &self.config;
+        let search = || {
+            let candidates = nodes.iter().enumerate().filter(|_| *prefers_nearest && nodes.len() > 1);
+            let checks = FuturesUnordered::from_iter(candidates.map(|(at, node)| {
+                let is_ready = self.is_up(node, "/readyz", timeouts.unreachable);
+                tokio::time::sleep(NEARER_BY * at as u32)
+                    .then(|()| is_ready)
+                    .map(move |is_ready| is_ready.then_some(at))
+            }));
+            let current = self.current.clone();
+            let adopt =
+                checks.filter_map(std::future::ready).take(1).map(move |at| current.store(at, Ordering::Relaxed));
+            tokio::spawn(adopt.collect::<()>()).map(drop).boxed().shared()
+        };
+        self.search.get_or_init(search).clone()
+    }
+
+    pub(crate) fn request_on(&self, http: &reqwest::Client, node: &str, method: Method, path: &str) -> RequestBuilder {
         // Blobs are immutable, so they have no past.
         let at = self.config.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
         let url = request::path(&format!("{node}{path}"), &[("project", self.project.get().cloned()), ("at", at)]);
         // A key that cannot be a header is left out, so that the hub reports it as missing.
         let key = self.config.key.iter().filter(|key| !key.contains(char::is_control));
-        key.fold(self.http.request(method, url), RequestBuilder::bearer_auth)
+        key.fold(http.request(method, url), RequestBuilder::bearer_auth)
     }
 
     /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
@@ -127,6 +150,7 @@ impl Client {
                     count => format!("{}.{count}", self.idempotency_key),
                 });
             }
+            drop(self.choose_node());
             let mut failed = FailedAttempts::default();
             match self.try_nodes(&request, &mut failed).await {
                 Some(Err(problem)) if problem.code == Code::Internal => failed.add_problem(problem),
@@ -163,6 +187,7 @@ impl Client {
         let Config { nodes, timeouts, .. } = &self.config;
         // A DELETE has no idempotency key, so it is not hedged: two nodes could both apply it.
         let hedge_after = if request.method == Method::DELETE { timeouts.attempt } else { timeouts.hedge_after };
+        let hedge_after = hedge_after + 2 * self.link.delay().unwrap_or_default();
         let first = self.current.load(Ordering::Relaxed);
         let mut untried = (first..nodes.len()).chain(0..first).peekable();
         let mut attempts = FuturesUnordered::new();
@@ -187,7 +212,8 @@ impl Client {
             let node = &nodes[at];
             match result {
                 Ok(Ok(response)) => {
-                    self.current.store(at, Ordering::Relaxed);
+                    // The nearest node may have been found meanwhile.
+                    let _ = self.current.compare_exchange(first, at, Ordering::Relaxed, Ordering::Relaxed);
                     self.read_headers(&response);
                     return Some(Ok(response));
                 }
@@ -198,15 +224,17 @@ impl Client {
                 }
                 Ok(answer) => return Some(answer),
                 Err(error) => {
-                    let cause = cause_of(&error);
+                    let cause = error.as_ref().map_or(TIMEOUT_CAUSE.into(), cause_of);
+                    let was_sent = error.is_none_or(|error| !error.is_connect());
                     self.notify(Notice::Retrying { node, cause: &cause });
-                    failed.add_no_response(node, cause, !error.is_connect() && request.idempotency_key.is_some());
+                    failed.add_no_response(node, cause, was_sent && request.idempotency_key.is_some());
                 }
             }
         }
     }
 
-    async fn attempt(&self, node: &str, request: &Request) -> reqwest::Result<Answer> {
+    /// Fails with `None` if the node falls silent. A large response may take as long as it keeps arriving.
+    async fn attempt(&self, node: &str, request: &Request) -> std::result::Result<Answer, Option<reqwest::Error>> {
         let mut http = self.raw_request(node, request.method.clone(), &request.path).header(NODES, "?");
         if let Some(body) = &request.body {
             http = http.json(body);
@@ -214,10 +242,23 @@ impl Client {
         for (name, value) in [("if-match", &request.if_match), ("idempotency-key", &request.idempotency_key)] {
             http = value.iter().fold(http, |http, value| http.header(name, value));
         }
-        match http.timeout(self.config.timeouts.attempt + request.wait).send().await? {
-            response if response.status().is_success() => Response::read(response).await.map(Ok),
-            response => Ok(Err(problem_of(response).await)),
+        let (started, patience) = (Instant::now(), self.config.timeouts.attempt);
+        let mut response = tokio::time::timeout(patience + request.wait, http.send()).await.or(Err(None))??;
+        if request.wait.is_zero() {
+            self.link.record_delay(started.elapsed());
         }
+        if !response.status().is_success() {
+            return Ok(Err(problem_of(response).await));
+        }
+        let mut bytes = Vec::new();
+        while let Some(chunk) = tokio::time::timeout(patience, response.chunk()).await.or(Err(None))?? {
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(Ok(Response {
+            status: response.status().as_u16(),
+            headers: response.headers().clone(),
+            bytes: bytes.into(),
+        }))
     }
 
     fn read_headers(&self, response: &Response) {

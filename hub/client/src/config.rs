@@ -9,8 +9,12 @@ use std::time::Duration;
 pub struct Config {
     /// Base URLs of the nodes, in order of preference.
     pub nodes: Vec<String>,
+    /// Whether to replace that order by the nodes' distance, which is measured during the first request.
+    pub prefers_nearest: bool,
     /// The only CA to trust. Without one, the system's root certificates are used.
     pub ca_pem: Option<Vec<u8>>,
+    /// Whether to trust the system's root certificates even if there is a CA.
+    pub trusts_system_roots: bool,
     /// The API key.
     pub key: Option<String>,
     /// An event index or a time, to read the state as it was then.
@@ -25,9 +29,9 @@ pub struct Config {
 /// How long to wait for a node. The wait of a long poll is added. The default suits a person at a terminal.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// Timeout for one attempt.
+    /// How long a node may stay silent during one attempt.
     pub attempt: Duration,
-    /// How long to wait before sending the same request to the next node as well.
+    /// How long to wait before sending the same request to the next node as well, plus twice the measured delay.
     pub hedge_after: Duration,
     /// How long a request is retried when no node responds at all.
     pub unreachable: Duration,

@@ -5,6 +5,9 @@ use forge_api::{Code, Problem};
 use forge_event::Digest;
 use std::path::{Path, PathBuf};
 
+/// Timeout for the body of an error response, which is a few packets.
+const PROBLEM_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -41,11 +44,20 @@ impl Error {
 /// Reads the problem document of an error response. A response without one probably did not come from a hub.
 pub(crate) async fn problem_of(response: reqwest::Response) -> Problem {
     let status = response.status().as_u16();
-    let bytes = response.bytes().await.unwrap_or_default();
+    let bytes = tokio::time::timeout(PROBLEM_TIMEOUT, response.bytes())
+        .await
+        .ok()
+        .and_then(|read| read.ok())
+        .unwrap_or_default();
     let body: Option<serde_json::Value> = serde_json::from_slice(&bytes).ok();
     body.as_ref().and_then(Problem::from_value).unwrap_or_else(|| {
-        let code = if status == 503 { Code::NoLeader } else { Code::Internal };
-        let detail = format!("unexpected HTTP {status} response; check that the URL points to a hub");
+        let (code, advice) = match status {
+            413 => (Code::PayloadTooLarge, "raise the proxy's limit on request bodies"),
+            502 | 504 => (Code::OutcomeUnknown, "check that the proxy can reach the hub"),
+            503 => (Code::NoLeader, "check that the URL points to a hub"),
+            _ => (Code::Internal, "check that the URL points to a hub"),
+        };
+        let detail = format!("unexpected HTTP {status} response; {advice}");
         let mut problem = Problem::new(code, detail);
         problem.status = status;
         problem

@@ -9,7 +9,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// Starts a node that sends one response on each connection. The task returns the heads of the requests.
-async fn node(responses: &'static [&'static str]) -> (String, JoinHandle<Vec<String>>) {
+async fn node(responses: &[&str]) -> (String, JoinHandle<Vec<String>>) {
+    let responses = Vec::from_iter(responses.iter().map(ToString::to_string));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));
     let serve = async move {
@@ -67,7 +68,9 @@ fn default_idempotency_keys_differ() {
 #[tokio::test]
 async fn download_resumes_on_the_next_node_and_a_wrong_one_leaves_no_file() {
     let (first, _) = node(&["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nabc"]).await;
-    let (second, served) = node(&[OK, OK]).await;
+    const REST: &str =
+        "HTTP/1.1 206 OK\r\nconnection: close\r\ncontent-range: bytes 3-5/6\r\ncontent-length: 3\r\n\r\ndef";
+    let (second, served) = node(&[REST, OK]).await;
     let (client, digest) = (client(vec![first, second]), Digest::of(b"abcdef"));
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("right");
@@ -79,6 +82,31 @@ async fn download_resumes_on_the_next_node_and_a_wrong_one_leaves_no_file() {
     assert_eq!(directory.path().read_dir().expect("a listing").count(), 1);
     let heads = served.await.expect("two heads");
     assert!(heads[0].contains("range: bytes=3-"), "{heads:?}");
+}
+
+#[tokio::test]
+async fn hub_stands_in_for_a_store_that_fails_and_the_store_never_sees_the_key() {
+    let (wrong, forbidden) = (OK.replace("def", "abc"), OK.replace("200", "403"));
+    for stored in [OK, &wrong, &forbidden, "", &OK[..OK.len() - 1]] {
+        let (store, seen) = node(&[stored]).await;
+        let redirect = format!("HTTP/1.1 307 Moved\r\nconnection: close\r\nlocation: {store}\r\n\r\n");
+        let (hub, served) = node(&[&redirect, OK][..if stored == OK { 1 } else { 2 }]).await;
+        let client = Client::new(Config { nodes: vec![hub], key: Some("secret".into()), ..Config::default() });
+        let directory = tempfile::tempdir().expect("a directory");
+        client.expect("a client").get_blob(&Digest::of(b"def"), &directory.path().join("file")).await.expect(stored);
+        assert!(!seen.await.expect("a head")[0].contains("secret"));
+        assert!(served.await.expect("heads")[1..].iter().all(|head| head.contains("forge-direct: 0")));
+    }
+}
+
+#[tokio::test]
+async fn node_that_responds_first_becomes_the_current_one() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let nodes = vec![format!("http://{}", silent.local_addr().expect("an address")), node(&[OK]).await.0];
+    let client =
+        Client::new(Config { nodes: nodes.clone(), prefers_nearest: true, ..Config::default() }).expect("a client");
+    client.choose_node().await;
+    assert_eq!(client.current_node(), nodes[1]);
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
-//! Streaming requests. Unlike other requests they are not hedged, and go to one node at a time.
+//! Streaming requests. Unlike other requests they are not hedged, go to one node at a time, and fail only if they stall.
 
 use crate::client::Client;
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
+use crate::link::STALL_TIMEOUT;
 use bytes::Bytes;
 use forge_api::Code;
 use futures::stream::BoxStream;
@@ -10,100 +11,144 @@ use futures::{Stream, StreamExt};
 use reqwest::{Method, RequestBuilder, Response};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of consecutive attempts without progress.
-const ATTEMPTS_MAX: usize = 12;
 const BACKOFF: Duration = Duration::from_millis(500);
+/// How long a transfer is retried if it has made progress or been told to wait. That outlasts a change of network, and
+/// the time that a node takes to notice a broken upload.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// How often a node that has not responded yet is asked whether it is alive.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node that is alive may take to copy a file to or from its peers. It is the hub's own limit.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// The attempts to transfer one resource.
 pub(crate) struct Transfer<'a> {
-    client: &'a Client,
+    pub client: &'a Client,
     path: &'a str,
-    /// Timeout for the headers of a response.
-    timeout: Duration,
-    retry_until: Instant,
     /// Index of the node of the current attempt.
     node: usize,
-    /// Number of attempts that have failed since the last progress.
-    pub failed_count: usize,
+    /// The node is kept until then, in spite of failures.
+    stay_until: Instant,
+    has_progressed: bool,
+    /// The time of the first failure since the last progress, and their number.
+    failures: Option<(Instant, usize)>,
     /// The last response to one of them, which says more than another node being down.
     problem: Option<Error>,
 }
 
 impl<'a> Transfer<'a> {
-    pub fn new(client: &'a Client, path: &'a str, timeout: Duration, retry_for: Duration) -> Transfer<'a> {
-        let node = client.current.load(Ordering::Relaxed);
-        Transfer {
-            client,
-            path,
-            timeout,
-            retry_until: Instant::now() + retry_for,
-            node,
-            failed_count: 0,
-            problem: None,
+    pub fn new(client: &'a Client, path: &'a str) -> Transfer<'a> {
+        let (node, stay_until) = (client.current.load(Ordering::Relaxed), Instant::now());
+        Transfer { client, path, node, stay_until, has_progressed: false, failures: None, problem: None }
+    }
+
+    fn url(&self) -> &str {
+        &self.client.config.nodes[self.node]
+    }
+
+    /// Builds a request for the shared connection.
+    pub fn request(&self, method: Method) -> RequestBuilder {
+        self.request_on(&self.client.link.shared, method)
+    }
+
+    pub fn request_on(&self, http: &reqwest::Client, method: Method) -> RequestBuilder {
+        self.client.request_on(http, self.url(), method, self.path)
+    }
+
+    /// Sends a request once, and returns the response whatever its status. `sent` counts the bytes of its body.
+    pub async fn send(&self, request: RequestBuilder, sent: impl Fn() -> u64) -> Result<Response> {
+        let stalled = async {
+            let (mut before, mut moved_at) = (sent(), Instant::now());
+            while moved_at.elapsed() < RESPONSE_TIMEOUT {
+                sleep(LIVENESS_INTERVAL).await;
+                let is_alive = sent() != before
+                    || self.client.is_up(self.url(), "/livez", STALL_TIMEOUT - LIVENESS_INTERVAL).await;
+                if std::mem::replace(&mut before, sent()) != before {
+                    moved_at = Instant::now();
+                } else if !is_alive {
+                    return;
+                }
+            }
+        };
+        tokio::select! { biased;
+            response = request.send() => response.map_err(|error| self.no_response(cause_of(&error))),
+            () = stalled => Err(self.no_response(TIMEOUT_CAUSE.into())),
         }
     }
 
-    pub fn request(&self, method: Method) -> RequestBuilder {
-        self.client.raw_request(&self.client.config.nodes[self.node], method, self.path)
+    /// Like [`Transfer::send`], for a request without a body, which measures the delay.
+    pub async fn ask(&self, request: RequestBuilder) -> Result<Response> {
+        let started = Instant::now();
+        self.send(request, || 0).await.inspect(|_| self.client.link.record_delay(started.elapsed()))
     }
 
-    /// Sends a request once, and returns the response whatever its status.
-    pub async fn probe(&self, request: RequestBuilder) -> Result<Response> {
-        let cause = match tokio::time::timeout(self.timeout, request.send()).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => cause_of(&error),
-            Err(_) => TIMEOUT_CAUSE.into(),
-        };
+    fn no_response(&self, cause: String) -> Error {
         let mut failed = FailedAttempts::default();
-        failed.add_no_response(&self.client.config.nodes[self.node], cause, false);
-        Err(Error::Unavailable(failed.into()))
+        failed.add_no_response(self.url(), cause, false);
+        Error::Unavailable(failed.into())
     }
 
-    /// Like [`Transfer::probe`], but an error response is an error.
-    pub async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let response = self.probe(request).await?;
-        if response.status().is_success() { Ok(response) } else { Err(Error::Problem(problem_of(response).await)) }
+    /// Records progress. If only this node has it, `invested` is the time that it would take again on another.
+    pub fn progress(&mut self, invested: Duration) {
+        (self.has_progressed, self.failures, self.problem) = (true, None, None);
+        self.stay_until = Instant::now() + invested.min(OUTAGE_MAX / 2);
     }
 
-    /// Moves on to the next node after a failed attempt.
+    /// Prepares the next attempt after a failed one.
     ///
-    /// Returns `error` if it is final, if time is up and every node has been tried, or after [`ATTEMPTS_MAX`] failures.
-    pub async fn fail_over(&mut self, error: Error) -> Result<()> {
-        let is_transient = match &error {
-            Error::Problem(problem) => {
-                matches!(problem.status, 429 | 503 | 504) || problem.code == Code::OffsetMismatch
-            }
-            other => matches!(other, Error::Unavailable(_) | Error::ConnectionLost(_)),
+    /// Returns `error` if it is final, or if time is up and every node has been tried.
+    pub async fn retry(&mut self, error: Error) -> Result<()> {
+        let (is_transient, must_wait) = match &error {
+            Error::Problem(problem) if problem.status == 429 || problem.code == Code::OffsetMismatch => (true, true),
+            Error::Problem(problem) => (matches!(problem.status, 408 | 502..=504), false),
+            Error::Unavailable(_) | Error::ConnectionLost(_) => (true, false),
+            _ => (false, false),
+        };
+        let patience = match must_wait || (self.has_progressed && !matches!(error, Error::Problem(_))) {
+            true => OUTAGE_MAX,
+            false => self.client.config.timeouts.unreachable,
         };
         let (current, node_count) = (&self.client.current, self.client.config.nodes.len());
-        let earlier = self.problem.take().filter(|_| self.failed_count > 0 && matches!(error, Error::Unavailable(_)));
-        let error = earlier.unwrap_or(error);
-        self.failed_count += 1;
-        let is_time_up = Instant::now() >= self.retry_until && self.failed_count >= node_count;
-        if !is_transient || self.failed_count >= ATTEMPTS_MAX || is_time_up {
+        let error = self.problem.take().filter(|_| matches!(error, Error::Unavailable(_))).unwrap_or(error);
+        let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
+        *count += 1;
+        if !is_transient || (since.elapsed() >= patience && *count >= node_count) {
             return Err(error);
         }
         self.problem = Some(error).filter(|error| matches!(error, Error::Problem(_)));
-        // Concurrent transfers that fail on one node all move to the next, instead of skipping one each.
-        let _ = current.compare_exchange(self.node, (self.node + 1) % node_count, Ordering::Relaxed, Ordering::Relaxed);
-        tokio::time::sleep(BACKOFF).await;
-        self.node = current.load(Ordering::Relaxed);
+        if !must_wait && Instant::now() >= self.stay_until {
+            let next = (self.node + 1) % node_count;
+            // Another transfer may have found a node that works.
+            self.node =
+                current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(next);
+        }
+        sleep(BACKOFF).await;
         Ok(())
     }
+}
+
+/// Turns an error response into an error.
+pub(crate) async fn successful(response: Response) -> Result<Response> {
+    if response.status().is_success() { Ok(response) } else { Err(Error::Problem(problem_of(response).await)) }
+}
+
+pub(crate) fn header<'r>(response: &'r Response, name: &str) -> Option<&'r str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 impl Client {
     /// Opens a streaming response on the first available node. The stream fails after `idle_timeout` without data.
     pub async fn stream(&self, path: &str, headers: &[(&str, &str)], idle_timeout: Duration) -> Result<ByteStream> {
-        let mut transfer = Transfer::new(self, path, self.config.timeouts.attempt, self.config.timeouts.unreachable);
+        let mut transfer = Transfer::new(self, path);
         loop {
             let request = transfer.request(Method::GET);
             let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-            match transfer.send(request).await {
+            let opened =
+                timeout(self.config.timeouts.attempt, async { successful(transfer.ask(request).await?).await });
+            match opened.await.unwrap_or_else(|_| Err(transfer.no_response(TIMEOUT_CAUSE.into()))) {
                 Ok(response) => return Ok(with_idle_timeout(response.bytes_stream(), idle_timeout)),
-                Err(error) => transfer.fail_over(error).await?,
+                Err(error) => transfer.retry(error).await?,
             }
         }
     }

@@ -5,7 +5,7 @@ pub const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Returns the number of concurrent streams that an agent must allow the hub: one per lease, plus as many again that are
 /// closing.
 pub const fn attempt_streams_max(slots: u32) -> u32 {
-    if slots <= 64 { 256 } else { 4 * slots }
+    2 * forge_event::limits::leases_max(slots)
 }
 
 /// Maximum concurrent streams from an agent: the control stream and its replacement.
@@ -20,9 +20,6 @@ pub const CODE_BYTES_MAX: usize = 64;
 
 /// How often an agent that holds leases reports them. The hub renews only leases that are reported.
 pub const PROGRESS_INTERVAL_MS: u64 = 2_000;
-
-/// An agent hands back a shard that allows it if the shard has waited this long without starting.
-pub const HAND_BACK_AFTER_MS: u64 = 2_000;
 
 /// The agent signs once this many acknowledged results are unsigned.
 pub const SIGN_RESULTS: u64 = 256;

@@ -50,6 +50,8 @@ pub enum AgentToHub {
     Cached(CachedBlobs),
     /// Control stream: where the logs of a cancelled task are, as a result without outputs. Not acknowledged.
     Salvaged { lease: LeaseId, bytes: Vec<u8> },
+    /// Control stream: the rate of the agent's recent large downloads has changed.
+    Bandwidth { bytes_per_s: u32 },
 }
 
 /// A message from the hub to the agent.
@@ -166,13 +168,21 @@ pub enum CancelReason {
     Ended,
 }
 
-/// A hub node's agent address and public key.
+/// A hub node's addresses and public key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct HubAddress {
     /// `HOST:PORT`, UDP.
     pub address: String,
+    /// The base URL of its REST API, which has the tunnel. Empty if it is not known.
+    pub url: String,
     /// Ed25519.
     pub public_key: [u8; 32],
+}
+
+impl fmt::Display for HubAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.address.is_empty() { &self.url } else { &self.address })
+    }
 }
 
 /// One attempt to compute a shard.
@@ -186,8 +196,8 @@ pub struct Assign {
     /// What the shard may use. The agent starts it only once this much is free. More cores than the agent
     /// has means that it must run alone.
     pub resources: Resources,
-    /// Whether the agent hands the shard back if it cannot start it within [`crate::limits::HAND_BACK_AFTER_MS`].
-    pub may_hand_back: bool,
+    /// The agent hands the shard back if it cannot start it within this time.
+    pub hand_back_after: Option<DurationMs>,
     /// Input for the executor of this kind and version.
     pub payload: Vec<u8>,
     /// Access to the attempt's blobs, if it has any.
@@ -216,7 +226,8 @@ pub struct BlobAccess {
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
-    /// Query string for `GET` and `HEAD` of any blob that the job holds. Only tasks have one, and their `read` is empty.
+    /// Query string for `GET` and `HEAD` of any blob that the job holds. Only tasks have one. Their `read` has at most a
+    /// few small blobs that are worth fetching at once.
     pub read_query: Option<String>,
     /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
     /// number and total size.

@@ -101,7 +101,7 @@ mod tests {
             kind: "null".into(),
             adapter_version: 1,
             resources,
-            may_hand_back: false,
+            hand_back_after: None,
             payload: Vec::new(),
             blobs: None,
             task: None,

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! "fa_" (agent) or "fn_" (node), then base64url without padding of:
-//!   byte 0      format version, 1
-//!   bytes 1-    postcard of (cluster [32], secret [32], hubs: [{address: string, public_key [32]}])
+//!   byte 0      format version, 2
+//!   bytes 1-    postcard of (cluster [32], secret [32], hubs: [{address: string, url: string, public_key [32]}])
 //!   last 4      CRC-32 (IEEE) of the preceding bytes followed by the prefix, little-endian
 //! ```
 
@@ -17,7 +17,7 @@ use core::str::FromStr;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// Maximum length of an encoded token.
 const TOKEN_BYTES_MAX: usize = 32 * 1024;
 
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     fn token(kind: TokenKind, address: &str) -> Token {
-        let hubs = alloc::vec![HubAddress { address: address.into(), public_key: [7; 32] }];
+        let hubs = alloc::vec![HubAddress { address: address.into(), url: String::new(), public_key: [7; 32] }];
         Token { kind, cluster: Digest([1; 32]), secret: Secret([0xab; 32]), hubs }
     }
 

@@ -1,5 +1,6 @@
 """Uploads and downloads that resume after an interruption and are verified against their BLAKE3 digest.
 
+Over a long link they use several connections, like those of the Rust client in `hub/client`.
 Every upload belongs to the jobs that use it, and is deleted with the last of them.
 """
 
@@ -7,12 +8,18 @@ from __future__ import annotations
 
 import io
 import os
+import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
 
 from blake3 import blake3
+from urllib3 import BaseHTTPResponse
+from urllib3.exceptions import HTTPError, ProtocolError
 
 from ._progress import Bar
 from ._transport import Transport
@@ -20,9 +27,18 @@ from .errors import ForgeError, InvalidRequestError
 
 Buffer = bytes | bytearray | memoryview
 
-CHUNK_BYTES = 1 << 20
-#: A smaller blob is sent without asking first whether the hub has it.
+#: Each write has to finish within the transport's timeout, even on a thin link that several connections share.
+CHUNK_BYTES = 128 << 10
+#: A smaller blob is sent without asking first what the hub has of it.
 PROBE_BYTES_MIN = 64 << 10
+#: Over a long link, a blob of this size is uploaded in parts.
+SPLIT_BYTES_MIN = 2 << 20
+PARTS = 8
+#: A download is split into pieces within these bounds, of which each connection holds one in memory.
+PIECE_BYTES_MIN = 64 << 10
+PIECE_BYTES_MAX = 8 << 20
+DOWNLOAD_CONNECTIONS_MAX = 16
+_END = 2**63
 
 
 def digest_of(*parts: Buffer) -> str:
@@ -69,30 +85,85 @@ def upload_file(transport: Transport, path: str | os.PathLike[str]) -> str:
         return _put(transport, f"blake3:{hasher.hexdigest()}", size, chunks, path.name)
 
 
+@contextmanager
+def _threads(count: int) -> Iterator[tuple[ThreadPoolExecutor, Callable[[], None]]]:
+    """Yield a pool, and a function that raises in its threads once the caller has left, as after Ctrl-C."""
+    pool, left = ThreadPoolExecutor(count, "forge-transfer"), threading.Event()
+
+    def check() -> None:
+        if left.is_set():
+            raise ForgeError("the transfer was abandoned")
+
+    try:
+        yield pool, check
+    finally:
+        left.set()
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
 def _put(
     transport: Transport, digest: str, size: int, chunks: Callable[[int], Iterator[bytes]], name: str | None
 ) -> str:
-    path = f"/v1/blobs/{digest}"
-    stored = 0
+    common = {"Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}"} if name else {}
+    sent: dict[int, int] = {}  # by the start of the part
+    split: bool | None = None
 
-    def body(offset: int) -> Iterator[bytes]:
-        for chunk in chunks(offset):
-            yield chunk
-            offset += len(chunk)
-            bar.show(offset, size)
+    def put(node: str, headers: dict[str, str], offset: int, length: int, body: Iterator[bytes] | None = None) -> None:
+        headers = (
+            common | headers | {"Upload-Offset": str(offset), "Content-Length": str(length), "Forge-Implicit": "1"}
+        )
+        transport.send(node, "PUT", f"/v1/blobs/{digest}", body=body, headers=headers, stored_bytes=size)
+
+    def ask(node: str, headers: dict[str, str], length: int) -> int | None:
+        """Try to finish without sending anything. Return None if that worked, and otherwise where to go on."""
+        try:
+            put(node, headers, length, 0)
+        except ForgeError as error:
+            if error.code != "offset-mismatch":
+                raise
+            return offset if (offset := int(error.problem["upload_offset"])) < length else 0
+        return None
+
+    def body(start: int, offset: int, length: int) -> Iterator[bytes]:
+        for chunk in chunks(start + offset):
+            check()
+            yield chunk[: length - offset]
+            sent[start] = offset = min(length, offset + len(chunk))
+            if not split:
+                bar.show(offset, size)
+            if offset == length:
+                return
+
+    def send_part(node: str, part: int) -> None:
+        start, headers = size * part // PARTS, {"Forge-Part": str(part)}
+        length = size * (part + 1) // PARTS - start
+        if (offset := ask(node, headers, length)) is not None:
+            put(node, headers, offset, length - offset, body(start, offset, length))
 
     def attempt(node: str) -> None:
-        nonlocal stored
-        headers = {"Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}"} if name else {}
-        if size >= PROBE_BYTES_MIN:
-            probe = transport.send(node, "HEAD", path, accept=(404,))
-            # For a blob that the hub has, the empty request restarts its retention period.
-            stored = int(probe.headers.get("Upload-Offset", 0)) if probe.status == 404 else size
-        headers |= {"Upload-Offset": str(stored), "Content-Length": str(size - stored), "Forge-Implicit": "1"}
-        transport.send(node, "PUT", path, body=body(stored), headers=headers)
+        nonlocal split
+        if not split:
+            if (offset := ask(node, {}, size) if size >= PROBE_BYTES_MIN else 0) is None:
+                return
+            split = split is None and offset == 0 and size >= SPLIT_BYTES_MIN and transport.is_far()
+            if not split:
+                return put(node, {}, offset, size - offset, body(0, offset, size))
+        parts = [pool.submit(send_part, node, part) for part in range(PARTS)]
+        while wait(parts, timeout=0.2).not_done:
+            bar.show(sum(sent.values()), size)
+        try:
+            for part in parts:
+                part.result()
+            put(node, {"Forge-Join": str(PARTS)}, 0, 0)
+        except ForgeError as error:
+            # Parts need room of their own, and the node may have discarded one.
+            if error.code not in ("digest-mismatch", "quota-exceeded"):
+                raise
+            split = False
+            attempt(node)
 
-    with Bar(f"Uploading {name or 'data'}", unit="B") as bar:
-        transport.retrying(attempt, progress=lambda: stored)
+    with Bar(f"Uploading {name or 'data'}", unit="B") as bar, _threads(PARTS) as (pool, check):
+        transport.retrying(attempt, progress=lambda: sum(sent.values()))
     return digest
 
 
@@ -121,25 +192,84 @@ def save_blob(transport: Transport, digest: str, target: Path) -> None:
 
 
 def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
-    hasher = blake3()
+    if _try_get(transport, path, file) == digest:
+        return
+    # The hub verifies and repairs what it serves itself.
+    if not transport.avoid_store() or _try_get(transport, path, file) != digest:
+        raise ForgeError(f"checksum mismatch in the download of {digest}", "digest-mismatch")
 
-    def attempt(node: str) -> None:
-        nonlocal hasher
-        headers = {"Range": f"bytes={file.tell()}-"} if file.tell() else {}
-        response = transport.send(node, "GET", path, headers=headers, stream=True)
+
+def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
+    """Replace the contents of `file`, and return their digest."""
+    hasher, size = blake3(), 0
+    file.truncate(file.seek(0))
+
+    def write(chunk: bytes) -> None:
+        file.write(chunk)
+        hasher.update(chunk)
+        bar.show(file.tell(), max(size, file.tell()))
+
+    def piece(start: int, end: int) -> bytes:
+        chunks: list[bytes] = []
+        _receive(transport, path, start, end, chunks.append, check)
+        return b"".join(chunks)
+
+    with Bar("Downloading", unit="B") as bar, _threads(DOWNLOAD_CONNECTIONS_MAX) as (pool, check):
+        size = _receive(transport, path, 0, PIECE_BYTES_MIN, write, check)
+        if not transport.is_far() or size == _END:
+            _receive(transport, path, file.tell(), size, write, check)
+        else:
+            step = min(max(size // DOWNLOAD_CONNECTIONS_MAX, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
+            pieces: deque[Future[bytes]] = deque()
+            for start in range(file.tell(), size, step):
+                if len(pieces) == DOWNLOAD_CONNECTIONS_MAX:
+                    write(pieces.popleft().result())
+                pieces.append(pool.submit(piece, start, start + step))
+            while pieces:
+                write(pieces.popleft().result())
+    return f"blake3:{hasher.hexdigest()}"
+
+
+def _receive(
+    transport: Transport, path: str, at: int, end: int, write: Callable[[bytes], None], check: Callable[[], None]
+) -> int:
+    """Pass a range of a file to `write`. Return the size of the file, or `_END` if that is not known."""
+    size = _END
+
+    def copy(response: BaseHTTPResponse) -> None:
+        nonlocal at, size
         try:
-            if response.status != 206:  # a proxy may ignore the range
-                file.seek(0)
-                hasher = blake3()
-            size = file.tell() + int(response.headers.get("Content-Length", 0))
+            if response.status == 416:
+                size = at
+                return
+            # A proxy may ignore the range.
+            position = at if response.status == 206 else 0
+            size = int(response.headers["Content-Range"].rpartition("/")[2]) if response.status == 206 else _END
             for chunk in response.stream(CHUNK_BYTES):
-                file.write(chunk)
-                hasher.update(chunk)
-                bar.show(file.tell(), size)
+                check()
+                if position >= end:
+                    return
+                write(wanted := chunk[at - position : end - position])
+                at, position = at + len(wanted), position + len(chunk)
+            size = min(size, _END if response.status == 206 else position)
+            if at < min(end, size):
+                raise ProtocolError("the response ended early")
         finally:
             response.close()
 
-    with Bar("Downloading", unit="B") as bar:
-        transport.retrying(attempt, progress=file.tell)
-    if digest != f"blake3:{hasher.hexdigest()}":
-        raise ForgeError(f"checksum mismatch in the download of {digest}", "digest-mismatch")
+    def attempt(node: str) -> None:
+        while at < min(end, size):
+            check()
+            headers, direct = {"Range": f"bytes={at}-{end - 1}"}, transport.accepts_store()
+            own, accept = headers | {"Forge-Direct": str(int(direct))}, (307, 416) if direct else (416,)
+            response = transport.send(node, "GET", path, headers=own, stream=True, accept=accept)
+            if response.status != 307:
+                return copy(response)
+            response.drain_conn()
+            try:
+                copy(transport.get_from_store(response.headers["Location"], headers))
+            except HTTPError:
+                transport.avoid_store()
+
+    transport.retrying(attempt, progress=lambda: at)
+    return size

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import math
 import os
 import random
 import ssl
+import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -29,6 +32,14 @@ BACKOFF_SECONDS_MAX = 1.0
 CONNECT_SECONDS = 5.0
 #: How long a node may stay silent, on top of the time that a long poll asks it to wait.
 SILENCE_SECONDS = 30.0
+#: A node gets more time to respond to an upload, which it first copies to its peers at no less than this rate.
+REPLICATED_BYTES_PER_SECOND_MIN = 256 << 10
+#: With less delay, one connection fills the link.
+FAR_SECONDS_MIN = 0.02
+#: Another node is preferred only if it responds this much sooner, handshakes included.
+NEARER_SECONDS_MIN = 0.05
+#: How long the hub serves downloads itself after its object store has failed.
+STORE_PAUSE_SECONDS = 600.0
 #: Idle connections that are kept to each node.
 CONNECTIONS_MAX = 32
 PAGE_ITEMS_MAX = 500
@@ -57,6 +68,10 @@ class Transport:
         self.closed = False
         self._check = check
         self._answered = False
+        #: The time of the quickest recent response.
+        self._delay = math.inf
+        self._has_searched = self._has_used_store = False
+        self._store_failed_at = -math.inf
         self._pools: dict[tuple[int, str], HTTPConnectionPool] = {}
         self._headers = {"User-Agent": "forge-hub-python", "Forge-Nodes": "?"}
         if context.key:
@@ -76,6 +91,53 @@ class Transport:
         if self.closed:
             raise ForgeError("the client is closed", "closed")
         self._check()
+
+    def is_far(self) -> bool:
+        """Return whether it takes several connections to fill the link to the hub."""
+        return self._delay >= FAR_SECONDS_MIN
+
+    def accepts_store(self) -> bool:
+        """Return whether a download may be redirected to the cluster's object store."""
+        return time.monotonic() > self._store_failed_at + STORE_PAUSE_SECONDS
+
+    def avoid_store(self) -> bool:
+        """Have the hub serve the next downloads itself, and return whether any came from the store."""
+        self._store_failed_at = time.monotonic()
+        return self._has_used_store
+
+    def get_from_store(self, url: str, headers: Mapping[str, str]) -> BaseHTTPResponse:
+        """Open a signed URL, without the API key and with the system's root certificates. Raises `HTTPError`."""
+        self._has_used_store, parts = True, urlsplit(url)
+        pool = self._pool(f"{parts.scheme}://{parts.netloc}", None)
+        response = pool.urlopen(
+            "GET",
+            url if pool.proxy and parts.scheme == "http" else f"{parts.path}?{parts.query}",
+            headers=headers,
+            retries=False,
+            redirect=False,
+            assert_same_host=False,
+            timeout=urllib3.Timeout(connect=CONNECT_SECONDS, read=SILENCE_SECONDS),
+            preload_content=False,
+        )
+        if response.status not in (200, 206):
+            response.close()
+            raise HTTPError(f"HTTP status {response.status}")
+        return response
+
+    def _find_nearest(self) -> None:
+        """Switch to the node that passes a health check first, in the background."""
+        self._has_searched, current, winner = True, self.url, threading.Lock()
+
+        def check(node: str) -> None:
+            time.sleep(0 if node == current else NEARER_SECONDS_MIN)
+            # A new connection, so that the current node has no advantage.
+            with contextlib.suppress(HTTPError), _connect(node, self.context.ca) as pool:
+                response = pool.urlopen("GET", f"{urlsplit(node).path}/readyz", retries=False, timeout=CONNECT_SECONDS)
+                if response.status == 200 and winner.acquire(blocking=False) and self.url == current:
+                    self.url = node
+
+        for node in self.urls:
+            threading.Thread(target=check, args=(node,), daemon=True).start()
 
     def json(
         self,
@@ -185,15 +247,18 @@ class Transport:
         wait: float = 0,
         stream: bool = False,
         accept: tuple[int, ...] = (),
+        stored_bytes: int = 0,
     ) -> BaseHTTPResponse:
         """Make one attempt, within `retrying`. Raises for an error status that is not in `accept`.
 
         With `stream`, the body is not read: use `response.stream()`, and `response.close()` if you stop early.
+        `stored_bytes` is the size of the blob that the request may complete.
         """
         pairs = {name: value for name, value in (query or {}).items() if value is not None}
         if wait > 0:
             pairs["wait"] = f"{max(1, round(wait * 1000))}ms"
-        pool = self._pool(node)
+        pool, started = self._pool(node, self.context.ca), time.monotonic()
+        silence = wait + SILENCE_SECONDS + stored_bytes / REPLICATED_BYTES_PER_SECOND_MIN
         # A proxy of plain HTTP needs the whole URL.
         base = node if pool.proxy and node.startswith("http:") else urlsplit(node).path
         # The connect timeout also applies to each write of the body.
@@ -206,23 +271,28 @@ class Transport:
             retries=False,
             redirect=False,
             assert_same_host=False,
-            timeout=urllib3.Timeout(connect=connect, read=wait + SILENCE_SECONDS),
+            timeout=urllib3.Timeout(connect=connect, read=silence),
             preload_content=not stream,
         )
         self._answered = True
+        if not wait:
+            # It rises slowly, because a response can also be late for other reasons.
+            self._delay = min(time.monotonic() - started, 1.25 * self._delay)
         if advertised := response.headers.get("Forge-Nodes"):
             # The key must not leave TLS because a node advertises a plain URL.
             schemes = ("https://",) if node.startswith("https:") else ("https://", "http://")
             found = (url for url in advertised.split(",") if url.startswith(schemes))
             self.urls = tuple(dict.fromkeys((*self.context.urls, *found)))
+            if len(self.urls) > 1 and not self._has_searched and not wait and self.is_far():
+                self._find_nearest()
         if response.status >= 300 and response.status not in accept:
             raise from_problem(response.status, _problem(node, response))
         return response
 
-    def _pool(self, node: str) -> HTTPConnectionPool:
+    def _pool(self, node: str, ca: str | None) -> HTTPConnectionPool:
         key = (os.getpid(), node)
         if key not in self._pools:
-            self._pools.setdefault(key, _connect(node, self.context.ca))
+            self._pools.setdefault(key, _connect(node, ca))
         return self._pools[key]
 
 

@@ -157,7 +157,7 @@ class PythonJob(TaskJob[T]):
     def _read_page(self, watch: Watch, wait: float) -> None:
         """Add the outcomes of the next finished tasks. After an interruption, the same page is read again."""
         self._check_project()
-        wait = min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic())
+        wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         query = {"page_token": self._page_token}
         page = self._transport.request("GET", f"{self._path}/values", query=query, wait=wait, deadline=watch.deadline)
         self._read_frames(memoryview(page.data), watch)

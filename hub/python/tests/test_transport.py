@@ -21,7 +21,9 @@ from forge_hub import _blobs, _transport
 
 
 class Proxy(http.server.ThreadingHTTPServer):
-    """Forwards requests to a hub, and applies the next of `faults` to each one other than HEAD."""
+    """Forwards requests to a hub, and applies the next of `faults` to each one other than an empty PUT."""
+
+    request_queue_size = 64
 
     def __init__(self, target: str) -> None:
         super().__init__(("127.0.0.1", 0), Forward)
@@ -36,8 +38,8 @@ class Forward(http.server.BaseHTTPRequestHandler):
 
     def forward(self) -> None:
         self.server.requests.append((self.command, dict(self.headers)))
-        fault = self.server.faults.pop(0) if self.server.faults and self.command != "HEAD" else None
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        fault = self.server.faults.pop(0) if self.server.faults and (body or self.command != "PUT") else None
         headers = {name: value for name, value in self.headers.items() if name != "Forge-Nodes"}
         with contextlib.closing(http.client.HTTPConnection(self.server.target)) as hub:
             hub.request(self.command, self.path, body[: len(body) // 2] if fault == "cut request" else body, headers)
@@ -97,17 +99,24 @@ def test_giving_up_says_that_the_outcome_is_unknown(
     assert raised.value.outcome_unknown
 
 
-def test_upload_resumes_and_is_not_repeated(client: forge_hub.Client, proxy: Proxy) -> None:
+@pytest.fixture(params=[False, True], ids=["near", "far"])
+def far(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    monkeypatch.setattr(_transport.Transport, "is_far", lambda _: request.param)
+    return bool(request.param)
+
+
+def test_upload_resumes_and_is_not_repeated(client: forge_hub.Client, proxy: Proxy, far: bool) -> None:
     data = os.urandom(6_000_000)
     proxy.faults = ["cut request"]
     digest = _blobs.upload(client._transport, [data[:5], b"", data[5:]])
     assert _blobs.upload(client._transport, [data]) == digest
-    first, *_, resumed, repeated = [int(h["Content-Length"]) for method, h in proxy.requests if method == "PUT"]
-    assert first > resumed > repeated == 0
+    *first, resumed = filter(None, (int(headers["Content-Length"]) for _, headers in proxy.requests))
+    assert first == ([750_000] * 8 if far else [6_000_000])
+    assert resumed < first[0]
     assert _blobs.read_blob(client._transport, digest).getvalue() == data
 
 
-def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy, tmp_path: Path) -> None:
+def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy, tmp_path: Path, far: bool) -> None:
     data = os.urandom(3_000_000)
     digest = _blobs.upload(client._transport, [data])
     proxy.faults = ["corrupt"]
@@ -115,9 +124,10 @@ def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy
         _blobs.save_blob(client._transport, digest, tmp_path / "file")
     assert list(tmp_path.iterdir()) == []
 
-    proxy.faults = ["cut response"]
+    proxy.requests.clear()
+    proxy.faults = ["", "cut response"]
     _blobs.save_blob(client._transport, digest, tmp_path / "file")
-    assert "Range" in proxy.requests[-1][1]
+    assert len({headers["Range"] for _, headers in proxy.requests}) == len(proxy.requests) == (18 if far else 3)
     assert (tmp_path / "file").read_bytes() == data
 
 

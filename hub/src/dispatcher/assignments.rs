@@ -19,6 +19,10 @@ use std::time::Duration;
 const JOBS_MAX: usize = 8;
 /// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
+/// A session's first task of a job lists the job's blobs up to this size, if the job has no more than this many. The
+/// agent then gets them in one round trip, instead of two for each blob that names the next.
+const LISTED_BYTES_MAX: u64 = 64 << 10;
+const LISTED_BLOBS_MAX: usize = 8;
 const CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The parts of a job, and of one of its stages, that are needed to build assignments.
@@ -42,6 +46,7 @@ impl JobCache {
     /// Returns the assignment for a lease, or `None` if the job is gone or this node has no adapter for it.
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
         let hub = &dispatcher.hub;
+        let is_first = !self.jobs.contains_key(&lease.job);
         let (job, plan, shard) = self.job(hub, lease)?;
         let mut resources = job.stage.demand_of(lease.shard).resources();
         let terms = |world: &World| {
@@ -59,8 +64,7 @@ impl JobCache {
         if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
             resources.cores = u32::MAX;
         }
-        let is_prefetched =
-            |world: &World| Some(world.scheduler.leases().find(agent, lease)?.reserved == Resources::NONE);
+        let patience = |world: &World| world.scheduler.patience(world.jobs.get(lease.job)?, agent, lease);
         Some(Assign {
             lease,
             project: job.submitted.project,
@@ -68,11 +72,11 @@ impl JobCache {
             adapter_version: job.submitted.adapter_version,
             resources,
             task,
-            may_hand_back: job.has_tasks && hub.read(is_prefetched) == Some(true),
+            hand_back_after: job.has_tasks.then(|| hub.read(patience)).flatten(),
             payload: job.adapter.payload(&job.spec, &plan, shard),
             blobs: job
                 .uses_blobs()
-                .then(|| blob_access(dispatcher, job, &plan, shard, Holder::Agent { agent, lease }))
+                .then(|| blob_access(dispatcher, job, &plan, shard, (agent, lease), is_first))
                 .flatten(),
         })
     }
@@ -153,30 +157,36 @@ fn blob_access(
     job: &Job,
     plan: &[u8],
     shard: ShardIndex,
-    holder: Holder,
+    (agent, lease): (AgentId, LeaseId),
+    is_first: bool,
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
-    let wanted = if job.has_tasks { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
+    let holder = Holder::Agent { agent, lease };
+    let wanted = if job.has_tasks && !is_first { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
     let own = hub.node();
-    let (mut nodes, known) = hub.read(|w| {
-        let nodes: Vec<_> =
-            w.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect();
-        let bytes = |digest: &Digest| w.tenants.blobs().get(project, digest).map_or(0, |blob| blob.bytes);
-        let known: Vec<(Digest, u64)> = wanted.iter().map(|digest| (*digest, bytes(digest))).collect();
-        (nodes, known)
-    });
+    let mut nodes: Vec<_> =
+        hub.read(|w| w.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect());
     nodes.sort_by_key(|(id, _)| *id != own);
     let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: own };
     let uploads = job.adapter.shard_uploads(&job.spec, plan, shard);
-    let read = known.into_iter().map(|(digest, bytes)| {
-        let query = blobs.sign(&grant(Operation::Get, bytes), &digest);
-        BlobGrant { digest, bytes, query }
-    });
     let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
     let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
+    let inputs = job
+        .submitted
+        .inputs
+        .iter()
+        .take_while(|_| job.has_tasks && is_first && job.submitted.inputs.len() <= LISTED_BLOBS_MAX);
+    let read = wanted.iter().chain(inputs).filter_map(|&digest| {
+        if job.has_tasks {
+            let bytes = Owner::TasksOf(project, lease.job).bytes_of(hub, &digest).ok()??;
+            return (bytes <= LISTED_BYTES_MAX).then(|| BlobGrant { digest, bytes, query: write_query.clone() });
+        }
+        let bytes = hub.read(|w| w.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
+        Some(BlobGrant { digest, bytes, query: blobs.sign(&grant(Operation::Get, bytes), &digest) })
+    });
     Some(BlobAccess {
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
         ca,

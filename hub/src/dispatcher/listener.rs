@@ -3,11 +3,15 @@
 
 use super::{Dispatcher, agent_of, enrol, session, status};
 use crate::handle::Hub;
-use forge_network::{ConnectionSettings, HandshakeLimit, Identity, application_protocol, bind_endpoint, peer_key};
+use bytes::Bytes;
+use forge_network::{
+    ConnectionSettings, HandshakeLimit, Identity, application_protocol, bind_endpoint, peer_key, tunnel,
+};
 use forge_projections::explain::Explainer;
 use forge_protocol::limits::{CONTROL_STREAMS_MAX, IDLE_TIMEOUT_MS};
 use forge_protocol::{ALPN_AGENT, ALPN_ENROL, ALPN_STATUS, CloseCode};
-use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
+use futures::{Sink, Stream};
+use quinn::{Connection, Endpoint, EndpointConfig, Incoming, ServerConfig};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -77,7 +81,12 @@ impl AgentListener {
                     } else if let Some(incoming) = HANDSHAKES.admit(incoming, in_progress) {
                         let counted = Arc::clone(&handshakes);
                         let incoming = Box::new(incoming);
-                        tasks.spawn(serve_connection(dispatcher.clone(), incoming, counted, stop.clone()));
+                        let (dispatcher, stop) = (dispatcher.clone(), stop.clone());
+                        tasks.spawn(async move {
+                            let Some(connection) = Box::pin(handshake(*incoming)).await else { return };
+                            drop(counted);
+                            serve_connection(dispatcher, connection, stop).await;
+                        });
                     }
                 }
                 _ = count.tick() => {
@@ -97,22 +106,60 @@ impl AgentListener {
     }
 }
 
-/// Serves one connection for its whole lifetime. The futures are boxed so that an idle session does not hold on to the
-/// memory needed for a handshake or an enrolment.
-async fn serve_connection(
+/// Serves agents whose datagrams arrive through the REST port.
+#[derive(Clone)]
+pub struct Tunnels {
     dispatcher: Arc<Dispatcher>,
-    incoming: Box<Incoming>,
-    counted: Arc<()>,
-    stop: CancellationToken,
-) {
+    config: ServerConfig,
+}
+
+impl Tunnels {
+    pub fn new(identity: &Identity, dispatcher: Arc<Dispatcher>) -> Tunnels {
+        let mut config = server_config(identity);
+        config.max_incoming(1).incoming_buffer_size(tunnel::BUFFER_BYTES as u64);
+        Tunnels { dispatcher, config }
+    }
+
+    /// Serves the one connection that a tunnel may carry. Once that turns out to be an enrolled agent's, it calls
+    /// `authenticate` and holds the result.
+    pub async fn serve<G>(
+        self,
+        (sink, messages): (impl Sink<Bytes>, impl Stream<Item = Bytes>),
+        authenticate: impl FnOnce() -> G,
+        stop: CancellationToken,
+    ) {
+        let (endpoint, carry) = tunnel::endpoint(Some(self.config), sink, messages);
+        let (served, hub) = (CancellationToken::new(), self.dispatcher.hub.clone());
+        let serve = async {
+            let _on_return = served.drop_guard_ref();
+            let connection = Box::pin(handshake(endpoint.accept().await?)).await?;
+            let key = peer_key(&connection)?;
+            let hold_open = async {
+                hub.eventually(|world| agent_of(world, &key).is_some()).await;
+                let _guard = authenticate();
+                std::future::pending().await
+            };
+            tokio::select! { biased;
+                () = serve_connection(self.dispatcher, connection, stop) => {}
+                () = hold_open => {}
+            }
+            tokio::time::timeout(SHUTDOWN_GRACE, endpoint.wait_idle()).await.ok()
+        };
+        // A session has to record its end, so it outlives a broken tunnel.
+        futures::future::join(serve, served.run_until_cancelled(carry)).await;
+    }
+}
+
+async fn handshake(incoming: Incoming) -> Option<Connection> {
     let from = incoming.remote_address();
-    let handshake = async { incoming.accept()?.await };
-    let connection = match Box::pin(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await {
-        Ok(Ok(connection)) => connection,
-        Ok(Err(error)) => return tracing::debug!(%from, %error, "agent handshake failed"),
-        Err(_) => return tracing::debug!(%from, "agent handshake timed out"),
-    };
-    drop(counted);
+    let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, async { incoming.accept()?.await }).await;
+    let connected = connected.unwrap_or(Err(quinn::ConnectionError::TimedOut));
+    connected.inspect_err(|error| tracing::debug!(%from, %error, "agent handshake failed")).ok()
+}
+
+/// Serves one connection for its whole lifetime. The futures are boxed so that an idle session does not hold on to the
+/// memory needed for an enrolment.
+async fn serve_connection(dispatcher: Arc<Dispatcher>, connection: Connection, stop: CancellationToken) {
     let Some(key) = peer_key(&connection) else {
         return close(&connection, CloseCode::Protocol);
     };

@@ -22,7 +22,7 @@ mod streams;
 mod submit;
 
 pub use crashes::{CHECKS_DIR, CheckCrashes};
-pub use listener::AgentListener;
+pub use listener::{AgentListener, Tunnels};
 pub use router::{SessionEvent, Sessions};
 pub use session::serve as serve_session;
 
@@ -102,7 +102,12 @@ impl Dispatcher {
 /// Returns the address and public key of each node that agents can connect to.
 pub fn hubs(world: &World) -> Vec<HubAddress> {
     let known = world.cluster.members().filter(|(_, n)| !n.addresses.agents.is_empty());
-    let hubs = known.map(|(_, n)| HubAddress { address: n.addresses.agents.clone(), public_key: n.public_key });
+    let hubs = known.map(|(_, node)| HubAddress {
+        address: node.addresses.agents.clone(),
+        // A node without TLS listens on loopback, where nobody needs a tunnel except through a proxy that adds TLS.
+        url: format!("https://{}", node.addresses.rest),
+        public_key: node.public_key,
+    });
     hubs.take(HUB_ADDRESSES_MAX).collect()
 }
 

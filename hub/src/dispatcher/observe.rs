@@ -1,54 +1,49 @@
-//! Records significant changes in agent latency and load in the log.
+//! Records significant changes in the agents' links and loads in the log.
 
 use super::router::Sessions;
 use crate::handle::Hub;
-use forge_event::AgentsObserved;
+use forge_event::{AgentLink, AgentsObserved, Observation};
 use forge_projections::Command;
 use std::time::Duration;
 
-const INTERVAL: Duration = Duration::from_secs(5);
+/// How often links are looked at. A distant agent's cores are partly idle until the scheduler knows of its delay.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Everything else is looked at once in this many intervals.
+const ROUNDS: u32 = 5;
 /// Maximum number of agents per event.
 const AGENTS_MAX: usize = 512;
 /// Load is rounded to a multiple of this, in permille.
 const LOAD_STEP: u32 = 250;
-/// Latencies below this are treated as equal.
-const LATENCY_FLOOR_US: u32 = 1024;
 
-/// Latency (a power of two, in microseconds), load (rounded to steps).
-pub(super) type Load = (u32, u16);
-
-pub(super) fn quantise(rtt: Duration, load_permille: u32) -> Load {
-    let latency = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).clamp(LATENCY_FLOOR_US, 1 << 31);
-    let load = (load_permille.min(1000) + LOAD_STEP / 2) / LOAD_STEP * LOAD_STEP;
-    (1 << latency.ilog2(), load as u16)
+pub(super) fn quantise(load_permille: u32) -> u16 {
+    ((load_permille.min(1000) + LOAD_STEP / 2) / LOAD_STEP * LOAD_STEP) as u16
 }
 
-/// Returns whether a change is worth an event. A value must move by more than one step, so that jitter around a step
-/// boundary produces no events.
-pub(super) fn differs(last: Option<Load>, seen: Load) -> bool {
-    let Some(last) = last else { return true };
-    let steps = |a: u32, b: u32| a.max(1).ilog2().abs_diff(b.max(1).ilog2());
-    steps(last.0, seen.0) > 1 || last.1.abs_diff(seen.1) > LOAD_STEP as u16
+/// Returns whether a link has changed by more than jitter would explain.
+fn differs(last: AgentLink, seen: AgentLink) -> bool {
+    let is_apart = |a: u32, b: u32, divisor| a.abs_diff(b) > AgentLink::DELAY_US_MIN.max(a.max(b) / divisor);
+    is_apart(last.latency_us, seen.latency_us, 4)
+        || is_apart(last.quorum_us, seen.quorum_us, 2)
+        || last.download_bytes_per_s.abs_diff(seen.download_bytes_per_s) > last.download_bytes_per_s / 3
+        || last.is_tunnelled != seen.is_tunnelled
 }
 
-/// Periodically records the loads that have changed.
+/// Periodically records what has changed.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
-    loop {
+    for round in (1..=ROUNDS).cycle() {
         tokio::time::sleep(INTERVAL).await;
-        loop {
-            let agents = sessions.changed_loads(AGENTS_MAX);
-            let last = agents.len() < AGENTS_MAX;
-            if !agents.is_empty() {
-                let fact = AgentsObserved { node: hub.node(), agents: agents.clone() };
-                if let Err(error) = hub.command(Command::Fact(fact.into())).await {
-                    tracing::debug!(?error, "failed to record agent load; will retry");
-                    break;
-                }
-                sessions.loads_recorded(&agents);
-            }
-            if last {
+        let is_news = |last: Option<Observation>, seen: Observation| {
+            let has_other_load =
+                last.is_none_or(|last| last.load_permille.abs_diff(seen.load_permille) > LOAD_STEP as u16);
+            differs(last.map(|last| last.link).unwrap_or_default(), seen.link) || (round == ROUNDS && has_other_load)
+        };
+        for agents in sessions.observe(hub.quorum_delay(), is_news).chunks(AGENTS_MAX) {
+            let fact = AgentsObserved { node: hub.node(), agents: agents.into() };
+            if let Err(error) = hub.command(Command::Fact(fact.into())).await {
+                tracing::debug!(?error, "failed to record observations of agents; will retry");
                 break;
             }
+            sessions.mark_recorded(agents);
         }
     }
 }
@@ -58,11 +53,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jitter_around_a_step_boundary_produces_no_events() {
-        let seen = |us| quantise(Duration::from_micros(us), 0);
-        assert!(differs(None, seen(10)));
-        assert!(!differs(Some(seen(10)), seen(900)));
-        assert!(!differs(Some(seen(4090)), seen(4100)));
-        assert!(differs(Some(seen(2000)), seen(9000)));
+    fn jitter_produces_no_events() {
+        let link = |ms: u32| AgentLink { latency_us: 1000 * ms, ..AgentLink::default() };
+        let changes = [(0, 15), (150, 190), (0, 40), (150, 100)].map(|(last, seen)| differs(link(last), link(seen)));
+        assert_eq!(changes, [false, false, true, true]);
     }
 }

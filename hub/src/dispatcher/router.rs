@@ -50,6 +50,7 @@ struct Shared {
     /// Set when the queue overflowed and the session must resynchronise.
     has_missed: AtomicBool,
     load_permille: AtomicU32,
+    download_bytes_per_s: AtomicU32,
 }
 
 struct Entry {
@@ -59,9 +60,10 @@ struct Entry {
     events: mpsc::Sender<SessionEvent>,
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
+    is_tunnelled: bool,
     read_log: LogReader,
     /// The values most recently recorded in the log.
-    observed: Option<(u32, u16)>,
+    observed: Option<Observation>,
 }
 
 /// The registry of agents connected to this node.
@@ -126,8 +128,9 @@ impl Sessions {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
         let read_log = logs::reader(connection.clone());
+        let is_tunnelled = connection.is_tunnelled();
         let (rtt, observed) = (Box::new(move || connection.rtt()), None);
-        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, read_log, observed };
+        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, is_tunnelled, read_log, observed };
         let mut table = self.lock();
         if table.entries.get(&agent).is_none_or(|known| known.joined < joined) {
             table.entries.insert(agent, entry);
@@ -154,24 +157,32 @@ impl Sessions {
         self.lock().entries.values_mut().for_each(|entry| entry.notify(event()));
     }
 
-    /// Returns up to `count_max` observations that differ significantly from the last recorded ones.
-    pub(super) fn changed_loads(&self, count_max: usize) -> Vec<Observation> {
-        let table = self.lock();
-        let moved = table.entries.iter().filter_map(|(agent, entry)| {
-            let seen = super::observe::quantise((entry.rtt)(), entry.shared.load_permille.load(Ordering::Relaxed));
-            let (latency_us, load_permille) = seen;
-            let observation = Observation { agent: *agent, latency_us, load_permille };
-            super::observe::differs(entry.observed, seen).then_some(observation)
-        });
-        moved.take(count_max).collect()
+    /// Returns the observations for which `is_news` holds, given the last recorded ones.
+    pub(super) fn observe(
+        &self,
+        quorum_delay: Duration,
+        is_news: impl Fn(Option<Observation>, Observation) -> bool,
+    ) -> Vec<Observation> {
+        let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        let observe = |(agent, entry): (&AgentId, &Entry)| {
+            let link = forge_event::AgentLink {
+                latency_us: micros((entry.rtt)()),
+                quorum_us: micros(quorum_delay),
+                download_bytes_per_s: entry.shared.download_bytes_per_s.load(Ordering::Relaxed),
+                is_tunnelled: entry.is_tunnelled,
+            };
+            let load_permille = super::observe::quantise(entry.shared.load_permille.load(Ordering::Relaxed));
+            Some(Observation { agent: *agent, link, load_permille }).filter(|seen| is_news(entry.observed, *seen))
+        };
+        self.lock().entries.iter().filter_map(observe).collect()
     }
 
     /// Marks these observations as recorded in the log.
-    pub(super) fn loads_recorded(&self, observations: &[Observation]) {
+    pub(super) fn mark_recorded(&self, observations: &[Observation]) {
         let mut table = self.lock();
-        for Observation { agent, latency_us, load_permille } in observations {
-            if let Some(entry) = table.entries.get_mut(agent) {
-                entry.observed = Some((*latency_us, *load_permille));
+        for seen in observations {
+            if let Some(entry) = table.entries.get_mut(&seen.agent) {
+                entry.observed = Some(*seen);
             }
         }
     }
@@ -184,6 +195,10 @@ impl Registration {
             Some(registered) => registered.events.next().await,
             None => std::future::pending().await,
         }
+    }
+
+    pub(super) fn report_bandwidth(&self, bytes_per_s: u32) {
+        self.shared.download_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Stores the load that the agent reports.
@@ -298,8 +313,15 @@ mod tests {
         let shared = Arc::new(Shared::default());
         let (rtt, observed) = (Box::new(Duration::default), None);
         let read_log: LogReader = Box::new(|_| Box::pin(async { None }));
-        let mut entry =
-            Entry { joined: EventIndex(1), events: sender, shared: shared.clone(), rtt, read_log, observed };
+        let mut entry = Entry {
+            joined: EventIndex(1),
+            events: sender,
+            shared: shared.clone(),
+            rtt,
+            is_tunnelled: false,
+            read_log,
+            observed,
+        };
         let mut missed_after = |count: usize| {
             (0..count).for_each(|_| entry.notify(SessionEvent::HubsChanged));
             shared.has_missed.swap(false, Ordering::AcqRel)

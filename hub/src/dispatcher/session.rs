@@ -268,6 +268,9 @@ impl<'a, C: Connection> Session<'a, C> {
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
+            Ok(AgentToHub::Bandwidth { bytes_per_s }) => {
+                self.registered.iter().for_each(|own| own.report_bandwidth(bytes_per_s))
+            }
             Ok(AgentToHub::Report { load_permille, shards, attempts }) => {
                 self.handle_report(load_permille, shards, attempts)
             }

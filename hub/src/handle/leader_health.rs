@@ -15,6 +15,8 @@ const STARTUP_GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct LeaderHealth {
     monitored_since: OnceLock<Instant>,
     confirmed_at: Mutex<Option<Instant>>,
+    /// How long the last few confirmations took, newest first.
+    delays: Mutex<[Duration; 8]>,
 }
 
 impl LeaderHealth {
@@ -23,14 +25,22 @@ impl LeaderHealth {
         self.monitored_since.get_or_init(Instant::now);
     }
 
-    /// Records that a leader with a quorum has just confirmed a read.
-    pub(super) fn confirm(&self) {
+    /// Records that a leader with a quorum has just confirmed a read, which took `delay`.
+    pub(super) fn confirm(&self, delay: Duration) {
+        let mut delays = self.delays.lock().unwrap_or_else(PoisonError::into_inner);
+        delays.rotate_right(1);
+        delays[0] = delay;
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    pub(super) fn delay(&self) -> Duration {
+        let shortest = self.delays.lock().unwrap_or_else(PoisonError::into_inner).into_iter().min();
+        shortest.filter(|delay| delay.as_micros() >= forge_event::AgentLink::DELAY_US_MIN.into()).unwrap_or_default()
     }
 
     pub(super) fn is_healthy(&self) -> bool {
         let confirmed_at = *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
-        confirmed_at.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_MAX)
+        confirmed_at.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_MAX + self.delay())
     }
 
     pub(super) fn is_lost(&self) -> bool {

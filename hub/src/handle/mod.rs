@@ -183,9 +183,10 @@ impl Hub {
     }
 
     pub(crate) async fn barrier_within(&self, deadline: Duration) -> Result<EventIndex, CommandError> {
+        let started = Instant::now();
         match self.0.log.read_barrier(deadline).await {
             Ok(()) => {
-                self.0.leader_health.confirm();
+                self.0.leader_health.confirm(started.elapsed());
                 Ok(self.read(|w| EventIndex(w.head.events)))
             }
             Err(NotReady::NoLeader | NotReady::Deadline | NotReady::Stopped) => Err(CommandError::NoLeader),
@@ -249,6 +250,11 @@ impl Hub {
     /// Returns the leader if it has recently confirmed its quorum. [`Hub::leader`] may name one that is down.
     pub fn working_leader(&self) -> Option<NodeId> {
         self.leader().filter(|_| self.0.leader_health.is_healthy())
+    }
+
+    /// Returns how long this node takes to hear from a quorum, or zero if the nodes are close together.
+    pub(crate) fn quorum_delay(&self) -> Duration {
+        self.0.leader_health.delay()
     }
 
     /// Returns whether this node has stopped following the log, while others may be going on.

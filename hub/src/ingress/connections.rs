@@ -317,7 +317,7 @@ pub struct Stream {
 
 impl Stream {
     fn unless_closed<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_pending() && self.closed.as_mut().poll(context).is_ready() {
+        if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled

@@ -119,6 +119,11 @@ impl Caller {
         self.set(|state| state.is_authenticated = true);
     }
 
+    /// Keeps the caller's connection from being closed as idle while the guard exists.
+    pub fn hold_connection(&self) -> Option<BusyGuard> {
+        self.state().connection.map(BusyGuard::new)
+    }
+
     pub fn set_rate_limit(&self, remaining: Remaining) {
         self.set(|state| state.remaining = Some(remaining));
     }

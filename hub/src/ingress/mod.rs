@@ -20,6 +20,7 @@ mod routes;
 mod state;
 mod tls;
 mod trace_context;
+mod tunnel;
 mod view;
 mod work;
 
@@ -121,7 +122,7 @@ async fn serve_router(
 
 fn router(routes: Router<RestState>, description: &Value, state: RestState) -> Router {
     let api = routes.merge(routes::docs::serve_description(description));
-    let api = api.with_state(state.clone());
+    let api = api.route(forge_protocol::TUNNEL_PATH, axum::routing::get(tunnel::open)).with_state(state.clone());
     api.clone()
         .merge(forge_dashboard::routes(dashboard_node(api, &state)))
         .fallback(middleware::unknown_path)

@@ -49,6 +49,8 @@ pub struct Services {
     pub blobs: BlobStore,
     /// `None` for an exported log.
     pub backups: Option<BackupSource>,
+    /// `None` for an exported log.
+    pub tunnels: Option<crate::dispatcher::Tunnels>,
     pub budget: Budget,
     pub history: History,
     pub past: Arc<PastStates>,

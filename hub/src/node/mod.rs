@@ -26,7 +26,7 @@ use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Refusal;
 use crate::cluster::{removal, upkeep};
-use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
+use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess, Tunnels};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
 use crate::handle::retired::RetiredJobs;
@@ -188,6 +188,7 @@ impl Node {
             peers: peers.clone(),
             blobs: blobs.clone(),
             backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR), metrics.clone())),
+            tunnels: Some(Tunnels::new(&identity, dispatcher.clone())),
             history: History::new(hub.clone(), kv.clone()),
             past: PastStates::new(hub.clone(), budget.clone()),
             budget,

@@ -119,7 +119,7 @@ pub async fn restore(
         sync_folder(to.parent().unwrap_or(to))
     };
     let offline = restore_log(backup, (node, addresses.peers.clone()), dir, &missing, copy).await?;
-    let hub = HubAddress { address: addresses.agents.clone(), public_key: identity.public_key() };
+    let hub = HubAddress { address: addresses.agents.clone(), url: String::new(), public_key: identity.public_key() };
     let started = async {
         let world = check_state(backup, &offline).await?;
         let moved = vec![NodeMoved { node, addresses }.into()];

@@ -174,11 +174,43 @@ pub struct AgentLost {
     pub reason: LostReason,
 }
 
-/// Quantised latency and load of one agent.
+/// The network between an agent and the cluster. The default stands for a local network.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct AgentLink {
+    /// The round-trip time to its node.
+    pub latency_us: u32,
+    /// How long that node takes to hear from a quorum, or 0 if the nodes are close together.
+    pub quorum_us: u32,
+    /// The rate of its recent large downloads, as it reports it, or 0 while that is unknown.
+    pub download_bytes_per_s: u32,
+    pub is_tunnelled: bool,
+}
+
+impl AgentLink {
+    /// A shorter delay may just as well come from a busy machine as from distance.
+    pub const DELAY_US_MIN: u32 = 20_000;
+    /// Stands in for a rate that is not known yet.
+    const ASSUMED_BYTES_PER_S: u32 = 50_000_000;
+
+    /// Returns how long it takes until the agent has a committed answer, or 0 on a local network.
+    pub fn delay_ms(self) -> u64 {
+        let us = self.latency_us.saturating_add(self.quorum_us);
+        if us < AgentLink::DELAY_US_MIN { 0 } else { u64::from(us / 1000) }
+    }
+
+    /// Returns how long the agent is expected to take to download this much.
+    pub fn download_us(self, bytes: u64) -> u64 {
+        let rate =
+            if self.download_bytes_per_s == 0 { AgentLink::ASSUMED_BYTES_PER_S } else { self.download_bytes_per_s };
+        bytes.saturating_mul(1_000_000) / u64::from(rate)
+    }
+}
+
+/// The link and the quantised load of one agent.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Observation {
     pub agent: AgentId,
-    pub latency_us: u32,
+    pub link: AgentLink,
     pub load_permille: u16,
 }
 

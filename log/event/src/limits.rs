@@ -37,3 +37,13 @@ pub const CANCELLED_TASKS_MAX: u64 = 4096;
 pub const LISTED_ATTEMPTS_MAX: usize = 1024;
 /// Maximum size of the result in `attempt.salvaged`, which only says where the logs are.
 pub const SALVAGED_BYTES_MAX: usize = 512;
+
+/// Returns the most shards that an agent with this many slots is sent ahead. A distant one needs several for each slot.
+pub const fn leases_max(slots: u32) -> u32 {
+    match slots {
+        ..=16 => 128,
+        17..=128 => 8 * slots,
+        129..=512 => 1024,
+        _ => 2 * slots,
+    }
+}

@@ -63,7 +63,7 @@ named! {
     pub enum RevokeReason {
         /// The agent disconnected or was removed.
         Lost = "lost",
-        /// Another attempt finished the shard first.
+        /// Another attempt finished the shard first, or goes on while this one was preempted.
         Raced = "raced",
         /// The job has ended, or the task is being cancelled.
         Cancelled = "cancelled",
@@ -71,6 +71,8 @@ named! {
         Disallowed = "disallowed",
         /// The job has no credits left for the task.
         Unfunded = "unfunded",
+        /// The task had not started, and an idle agent can start it sooner.
+        Moved = "moved",
     }
 }
 
@@ -150,6 +152,8 @@ named! {
         Cancelled = "cancelled",
         /// See [`RevokeReason::Unfunded`].
         Unfunded = "unfunded",
+        /// See [`RevokeReason::Moved`].
+        Moved = "moved",
     }
 }
 
@@ -163,7 +167,7 @@ impl RequeueReason {
     /// Whether the attempt was stopped on purpose, which says nothing about its task or its agent.
     pub fn is_planned_stop(self) -> bool {
         use RequeueReason::*;
-        matches!(self, Preempted | Checkpointed | Cancelled | Unfunded)
+        matches!(self, Preempted | Checkpointed | Cancelled | Unfunded | Moved)
     }
 
     /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.

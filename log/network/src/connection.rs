@@ -50,6 +50,11 @@ pub trait Connection: Clone + Send + Sync + 'static {
 
     /// The current estimate of the round-trip time.
     fn rtt(&self) -> Duration;
+
+    /// Returns whether the connection runs through a [tunnel](crate::tunnel).
+    fn is_tunnelled(&self) -> bool {
+        false
+    }
 }
 
 /// The sending half of a stream. Dropping it finishes the stream.
@@ -113,6 +118,10 @@ impl Connection for quinn::Connection {
 
     fn rtt(&self) -> Duration {
         self.rtt()
+    }
+
+    fn is_tunnelled(&self) -> bool {
+        self.remote_address() == crate::tunnel::PEER
     }
 }
 

@@ -13,6 +13,7 @@ mod quic;
 mod settings;
 mod socket;
 mod tls;
+pub mod tunnel;
 
 pub use accept::HandshakeLimit;
 pub use connection::{Connection, ConnectionEnd, StreamReceiver, StreamSender};

@@ -194,7 +194,7 @@ impl Dialer {
 
     /// Connects to whichever of a name's IP addresses responds first with the key `pin`.
     async fn connect(&self, address: &str, pin: PublicKey) -> io::Result<Connection> {
-        let mut config = self.identity.client_config(PROTOCOL, pin);
+        let mut config = self.identity.client_config(PROTOCOL, &[pin]);
         config.transport_config(Arc::new(transport_config()));
         let connect = async {
             let (mut attempts, mut reason) = (Vec::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));

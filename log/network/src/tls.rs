@@ -25,7 +25,7 @@ impl Identity {
         let mut tls = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
-            .with_client_cert_verifier(Arc::new(KeyVerifier { pin: None }))
+            .with_client_cert_verifier(Arc::new(KeyVerifier { pins: None }))
             .with_single_cert(vec![self.certificate.clone()], self.private_key.clone_key().into())
             .expect("the certificate matches the key");
         tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -36,13 +36,13 @@ impl Identity {
         quinn::ServerConfig::with_crypto(Arc::new(tls))
     }
 
-    /// Builds a client configuration that accepts only the server with key `pin`.
-    pub fn client_config(&self, protocol: &[u8], pin: PublicKey) -> quinn::ClientConfig {
+    /// Builds a client configuration that accepts only servers whose key is among `pins`.
+    pub fn client_config(&self, protocol: &[u8], pins: &[PublicKey]) -> quinn::ClientConfig {
         let mut tls = rustls::ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(KeyVerifier { pin: Some(pin) }))
+            .with_custom_certificate_verifier(Arc::new(KeyVerifier { pins: Some(pins.into()) }))
             .with_client_auth_cert(vec![self.certificate.clone()], self.private_key.clone_key().into())
             .expect("the certificate matches the key");
         tls.alpn_protocols = vec![protocol.to_vec()];
@@ -72,15 +72,17 @@ fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
 /// Accepts certificates by their Ed25519 key.
 #[derive(Debug)]
 struct KeyVerifier {
-    /// The only key to accept, or `None` to accept any.
-    pin: Option<PublicKey>,
+    /// The keys to accept, or `None` to accept any.
+    pins: Option<Vec<PublicKey>>,
 }
 
 impl KeyVerifier {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let key = certified_key(certificate)?;
-        match self.pin {
-            Some(pin) if pin != key => Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)),
+        match &self.pins {
+            Some(pins) if !pins.contains(&key) => {
+                Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
+            }
             _ => Ok(()),
         }
     }
@@ -185,7 +187,7 @@ mod tests {
         let dialling = Endpoint::client(any).expect("bind a socket");
         let address = listening.local_addr().expect("the socket is bound");
         let accepted = async { listening.accept().await.expect("a client connects").await };
-        let connecting = dialling.connect_with(client.client_config(PROTOCOL, pin), address, TLS_NAME);
+        let connecting = dialling.connect_with(client.client_config(PROTOCOL, &[pin]), address, TLS_NAME);
         let (accepted, connected) = tokio::join!(accepted, connecting.expect("the settings are valid"));
         accepted.ok().zip(connected.ok())
     }

@@ -1,15 +1,53 @@
 //! Resources that each task takes from its row. The rules cannot read tables, so these columns are part of the plan.
 
 use alloc::vec::Vec;
-use forge_event::ShardIndex;
+use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// The columns that replace a job's own settings.
+/// The columns that replace a job's own settings, and the sizes of the inputs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskNeeds {
     pub cores: Option<Column>,
     pub memory_mib: Option<Column>,
     pub time_limit_s: Option<Column>,
+    pub inputs: Inputs,
+}
+
+/// What an agent has to download before it can start a shard.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Inputs {
+    /// What all shards read, with its size in bytes: the largest files, and then all others as one.
+    shared: Vec<(Digest, u64)>,
+    /// The sizes of a shard's own files in KiB, which add up.
+    own_kib: Vec<Column>,
+}
+
+impl Inputs {
+    /// Maximum number of shared files that are followed separately.
+    const SHARED_MAX: usize = 3;
+
+    pub fn new(shared: impl IntoIterator<Item = (Digest, u64)>, own_kib: Vec<Column>) -> Inputs {
+        let mut shared = Vec::from_iter(shared);
+        shared.sort_unstable_by_key(|(digest, bytes)| (core::cmp::Reverse(*bytes), *digest));
+        shared.dedup();
+        if shared.len() > Inputs::SHARED_MAX {
+            let rest = shared.split_off(Inputs::SHARED_MAX);
+            shared.push((
+                crate::digest::digest_of(&rest),
+                rest.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add),
+            ));
+        }
+        Inputs { shared, own_kib }
+    }
+
+    pub fn shared(&self) -> &[(Digest, u64)] {
+        &self.shared
+    }
+
+    /// Returns the size of the files that only this task reads. It counts from 0 within its plan.
+    pub fn own_bytes(&self, task: ShardIndex) -> u64 {
+        self.own_kib.iter().map(|column| u64::from(column.of(task)) << 10).sum()
+    }
 }
 
 impl TaskNeeds {

@@ -176,8 +176,8 @@ event_data! { |e, cx|
     AgentLost "agent.lost" { epoch: Epoch, reason: LostReason }
     AgentsObserved "agents.observed" {
         node: String,
-        agents: Vec<(String, u32, u16)> =
-            e.agents.iter().map(|seen| (seen.agent.to_string(), seen.latency_us, seen.load_permille)).collect(),
+        agents: Vec<(String, AgentLink, u16)> =
+            e.agents.iter().map(|seen| (seen.agent.to_string(), seen.link, seen.load_permille)).collect(),
     }
 
     JobSubmitted "job.submitted" {

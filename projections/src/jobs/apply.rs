@@ -273,7 +273,7 @@ impl Jobs {
         let job = self.job_mut(id);
         change(&mut job.task_times);
         let demand = &job.stages[0].demand;
-        let sharing = demand.sharing_if(job.task_times.are_short());
+        let sharing = demand.sharing_if(job.task_times.are_worth_prefetching());
         if demand.sharing != sharing {
             self.change_demand(id, |demand| demand.sharing = sharing);
         }

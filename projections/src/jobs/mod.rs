@@ -11,6 +11,7 @@ pub use dependencies::Dependencies;
 pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
 pub use rows::{EndedAttempt, RowOutcome, TaskRow};
+pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
 
 use crate::cluster::Cluster;

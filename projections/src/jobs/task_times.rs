@@ -1,10 +1,16 @@
 //! How long a job's tasks take. No cost model knows that, so it is measured.
 
-use forge_event::DurationMs;
+use forge_event::{AgentLink, DurationMs};
 use serde::{Deserialize, Serialize};
 
-/// Tasks are short while their mean time is at most this. The next in line then starts before it would be handed back.
+/// Tasks are short while their mean time is at most this. Those are always prefetched.
 const SHORT_MS_MAX: u64 = 1_000;
+/// Longer ones are prefetched if they take less than this multiple of the time that their cores wait for the network,
+/// and less than this in all, because other jobs may have to wait behind them.
+const OVERHEAD_FACTOR: u64 = 10;
+const PREFETCHED_MS_MAX: u64 = 120_000;
+/// The round trips of a task: its assignment, its download, its upload and its result, with some to spare for loss.
+pub(crate) const ROUND_TRIPS: u64 = 8;
 /// The number of results from which the mean says something about the other tasks.
 const KNOWN_COUNT_MIN: u64 = 4;
 /// The reciprocal of a new time's weight in the mean.
@@ -20,6 +26,8 @@ pub struct TaskTimes {
     mean_ms: u64,
     /// Of a single task.
     task_us: u64,
+    /// How much longer than its task a reservation lasts.
+    overhead_ms: u64,
 }
 
 impl TaskTimes {
@@ -41,6 +49,21 @@ impl TaskTimes {
         self.are_known() && self.mean_ms <= SHORT_MS_MAX
     }
 
+    /// Returns whether an agent should get the next tasks while its cores are still busy.
+    pub(crate) fn are_worth_prefetching(self) -> bool {
+        self.are_known() && self.mean_ms <= (OVERHEAD_FACTOR * self.overhead_ms).clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX)
+    }
+
+    /// Returns how long a prefetched task may take to start.
+    pub(crate) fn patience(self, link: AgentLink) -> DurationMs {
+        let usual_ms = if self.are_worth_prefetching() { self.mean_ms + self.overhead_ms } else { 0 };
+        DurationMs(2 * usual_ms.clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX) + ROUND_TRIPS * link.delay_ms())
+    }
+
+    pub(crate) fn add_overhead(&mut self, time: DurationMs) {
+        self.overhead_ms = (self.overhead_ms * (MEMORY - 1) + time.0.min(PREFETCHED_MS_MAX)) / MEMORY;
+    }
+
     pub(crate) fn batch_size(self) -> u32 {
         if self.are_short() { (BATCH_US / self.task_us.max(1)).max(1) as u32 } else { 1 }
     }
@@ -56,6 +79,6 @@ impl TaskTimes {
     /// Stops counting the tasks as short, until a few more results say that they are.
     pub(crate) fn assume_long(&mut self) {
         self.mean_ms = self.mean_ms.max(2 * SHORT_MS_MAX);
-        self.task_us = self.mean_ms * 1000;
+        (self.task_us, self.overhead_ms) = (self.mean_ms * 1000, 0);
     }
 }

@@ -126,7 +126,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::TasksCancelled(e) => tasks::cancel::cancelled(world, e),
         Event::AttemptsObserved(e) => tasks::phases::observed(world, e),
-        Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e),
+        Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e, adapters),
 
         Event::ResultReceived(e) => results::apply::received(world, e),
         Event::ResultAccepted(e) => results::apply::accepted(world, e, adapters),

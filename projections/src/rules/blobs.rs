@@ -8,6 +8,9 @@ use alloc::format;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
 
+/// How long an attempt that the hub has interrupted may still upload its logs.
+const SALVAGE_TIME: DurationMs = DurationMs(3_600_000);
+
 impl World {
     /// Returns whether an agent may read the blobs of a lease: it holds the lease, and the job is open.
     pub fn has_blob_access(&self, agent: AgentId, lease: LeaseId) -> bool {
@@ -20,9 +23,13 @@ impl World {
     /// task, that outlasts the lease.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
         let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.open(lease.job).is_some());
-        let assigned = live
-            .map(|grant| grant.assigned)
-            .or_else(|| Some(self.scheduler.attempts().interrupted(agent, lease)?.assigned))?;
+        let interrupted = || {
+            self.scheduler
+                .attempts()
+                .interrupted(agent, lease)
+                .filter(|attempt| self.at <= attempt.record.ended_at.after(SALVAGE_TIME))
+        };
+        let assigned = live.map(|grant| grant.assigned).or_else(|| Some(interrupted()?.assigned))?;
         (!self.verification.trust().is_removed(agent) && !self.batch.deleted.contains_key(&lease.job))
             .then_some(assigned)
     }

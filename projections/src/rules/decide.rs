@@ -60,6 +60,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     record_roots(d);
 
     // Respond to the batch's facts.
+    tasks::interruptions::withdraw_from_races(d);
     results::decide::accept_or_reject(d);
     metering::cover_unpaid(d);
     scheduling::revoke::lost_races(d);
@@ -99,6 +100,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     assign::assign_spot_checks(d);
     recall::requeue_recalled(d);
     scheduling::assign::assign_work(d, &withheld_for_new);
+    scheduling::moves::move_unstarted_tasks(d);
     payments::forfeit_holdback(d);
 
     // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.

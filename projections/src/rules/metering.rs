@@ -74,8 +74,15 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
     let claims =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
     let (times, was_known) = (bill(world, end, Purpose::Result, claims), world.jobs[end.job].task_times.are_known());
+    let link = world.scheduler.workers()[end.agent].link;
+    let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
+    let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
+    let held = grant
+        .filter(|grant| uses_network && grant.reserved != Resources::NONE)
+        .map(|grant| world.at.since(grant.assigned_at));
     world.jobs.time_tasks(end.job, |known| {
         for (time, parts) in times.into_iter().zip(outcomes) {
+            held.into_iter().for_each(|held| known.add_overhead(DurationMs(held.0.saturating_sub(time.0))));
             known.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
         }
     });

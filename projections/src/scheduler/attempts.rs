@@ -74,6 +74,8 @@ fn key(lease: LeaseId) -> Key {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Attempts {
     observed: CowMap<Key, Observed>,
+    /// Those of them that have not started.
+    fetching: CowMap<Key, AgentId>,
     /// For the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
     /// The same jobs by [`Meter::due`].
@@ -81,7 +83,7 @@ pub struct Attempts {
     interrupted: CowMap<Key, Interrupted>,
 }
 
-impl_root!(Attempts { observed, meters, top_ups, interrupted });
+impl_root!(Attempts { observed, fetching, meters, top_ups, interrupted });
 
 impl Attempts {
     pub fn observed(&self, lease: LeaseId) -> Option<&Observed> {
@@ -95,6 +97,16 @@ impl Attempts {
     /// Returns a job's observed attempts.
     pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (LeaseId, &Observed)> {
         self.observed.of(job).map(move |(&(shard, attempt), seen)| (LeaseId { job, shard, attempt }, seen))
+    }
+
+    /// Returns the first job from this one on that has attempts which have not started.
+    pub(crate) fn next_fetching_job(&self, from: JobId) -> Option<JobId> {
+        self.fetching.range_from(&(from, (0, 0))).next().map(|((job, _), _)| *job)
+    }
+
+    /// Returns a job's attempts that have not started.
+    pub(crate) fn fetching(&self, job: JobId) -> impl Iterator<Item = (LeaseId, AgentId)> {
+        self.fetching.of(job).map(move |(&(shard, attempt), agent)| (LeaseId { job, shard, attempt }, *agent))
     }
 
     pub(crate) fn meter(&self, job: JobId) -> Meter {
@@ -121,10 +133,14 @@ impl Attempts {
         self.end(lease);
         self.meters.get_or_default(lease.job).add(&seen, 1);
         self.observed.insert(key(lease), seen);
+        if seen.phase == Phase::Fetching {
+            self.fetching.insert(key(lease), seen.agent);
+        }
     }
 
     pub(super) fn end(&mut self, lease: LeaseId) {
         let Some(seen) = self.observed.remove(&key(lease)) else { return };
+        self.fetching.remove(&key(lease));
         let meter = self.meters.get_or_default(lease.job);
         meter.add(&seen, -1);
         if meter.count == 0 {

@@ -16,8 +16,6 @@ const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
 /// The same until the job has [`MEDIAN_RESULTS_MIN`] results.
 const EARLY_STRAGGLER_AFTER: (u64, u64) = (4, 5_000);
 const MEDIAN_RESULTS_MIN: u64 = 8;
-/// Prefetched tasks that take this long are renewed early, which is how the hub learns that they occupy their cores.
-const PREFETCHED_TASK_RENEWAL: DurationMs = DurationMs(2_000);
 
 /// Leases of one agent, job and attempt that ended together.
 #[derive(Clone, Copy, Debug)]
@@ -114,10 +112,14 @@ impl Scheduler {
             }
             worker.take_leases(e.job, count, reserved, are_tasks);
         });
-        let renew_at = match are_tasks && reserved == Resources::NONE {
-            true => cluster.deadline(now.at.after(PREFETCHED_TASK_RENEWAL)),
-            false => halfway(cluster, now.at, terms.first_term()),
-        };
+        let renew_at =
+            match are_tasks && reserved == Resources::NONE {
+                // An early renewal is how the hub learns that they occupy their cores.
+                true => cluster
+                    .deadline(now.at.after(job.task_times.patience(self.workers[e.agent].link)))
+                    .min(halfway(cluster, now.at, terms.first_term())),
+                false => halfway(cluster, now.at, terms.first_term()),
+            };
         let grant = Grant {
             assigned: now.index,
             assigned_at: restored.map_or(now.at, |attempt| attempt.assigned_at),
@@ -138,8 +140,18 @@ impl Scheduler {
         if e.role.is_work() {
             self.watch_stragglers(e.job, job, Some(e.agent).filter(|_| !is_first), cluster);
         }
-        self.locality.record_assignment(e.job, e.agent, self.workers.region_of(e.agent), count);
+        // A shard of a built-in kind reports no phases and never moves, so the next one can share its download.
+        if !are_tasks {
+            self.locality.record_download(job, first, e.agent);
+        }
+        self.locality.record_assignment(e.job, self.workers.region_of(e.agent), count);
         is_first
+    }
+
+    /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
+    pub fn patience(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
+        let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
+        is_prefetched.then(|| job.task_times.patience(self.workers[agent].link))
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
@@ -252,6 +264,7 @@ impl Scheduler {
     ) -> (u64, Vec<(AgentId, LeaseId)>) {
         let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
         let released = self.release(end, |_| ());
+        self.locality.record_download(job, e.shards.0[0].first, e.agent);
         let (mut slowdown, mut losers) = (None, Vec::new());
         if released.is_work {
             let work = self.work_mut(e.job);
@@ -272,6 +285,7 @@ impl Scheduler {
         self.free(end, &released, |worker| {
             slowdown.into_iter().for_each(|percent| worker.record_slowdown(percent));
             let task_time = job.task_times.are_short().then(|| job.task_times.typical());
+            worker.last_job = Some(e.job);
             worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch, task_time);
         });
         (turnaround_ms, losers)

@@ -310,7 +310,7 @@ impl Scheduler {
     }
 
     /// Starts tracking an admitted job. `input_bytes` is the total size of its input blobs.
-    pub(crate) fn add_job(&mut self, id: JobId, job: &Job, input_bytes: u64) {
+    pub(crate) fn add_job(&mut self, id: JobId, job: &Job) {
         let work = JobWork {
             project: job.project(),
             shape: self.shapes.acquire(job.demand(0).into_owned()),
@@ -320,7 +320,6 @@ impl Scheduler {
             ..JobWork::default()
         };
         self.work.insert(id, work);
-        self.locality.add_job(id, &job.submitted.inputs, input_bytes);
     }
 
     /// Queues shards for a first attempt: those of a new stage, or those whose results were recalled.
@@ -385,6 +384,9 @@ impl Scheduler {
         for shard in e.shards.iter() {
             if is_excused(e.reason) {
                 *work.excused.get_or_default(shard) += 1;
+            }
+            if e.reason == RequeueReason::Moved {
+                work.histories.get_or_default(shard).move_count += 1;
             }
             let retry = work.retries.get_or_default(shard);
             match e.reason {

@@ -5,7 +5,7 @@
 use super::Scheduler;
 use crate::collections::CowMap;
 use crate::demand::Demand;
-use crate::digest::{digest_of, impl_root};
+use crate::digest::impl_root;
 use crate::jobs::Job;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -13,62 +13,55 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of agents with cached inputs that are considered for a shard.
 const CACHE_HOLDERS_SEEN_MAX: usize = 64;
-/// The number of input sets that an agent is assumed to keep in its cache.
-const CACHED_INPUTS_MAX: usize = 8;
-/// The assumed download rate of an agent.
-const DOWNLOAD_BYTES_PER_US: u64 = 50;
+/// The number of shared inputs that an agent is assumed to keep in its cache.
+const CACHED_INPUTS_MAX: usize = 16;
 /// The penalty for a machine that is fully loaded by other processes.
 const LOAD_PENALTY_PERMILLE: u64 = 500;
 /// The penalty for a region that has had all of the job's shards so far. It spreads a job over regions, so that the job
 /// carries on if one is cut off.
 const REGION_PENALTY_PERMILLE: u64 = 100;
 
-/// The input blobs of a job.
-#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-struct Inputs {
-    /// Identifies the set of blobs.
-    set: Digest,
-    /// A shard typically reads only one blob or a few.
-    mean_blob_bytes: u64,
-}
-
 /// Where inputs are cached and where each job's shards have gone.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct Locality {
-    /// For open jobs that have inputs.
-    inputs: CowMap<JobId, Inputs>,
-    /// The agents that have run a job with each set of inputs.
+    /// The agents that have run a shard with each shared input.
     holders: CowMap<(Digest, AgentId), ()>,
-    /// The same by agent, oldest first.
+    /// The same by agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each open job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
 }
 
-impl_root!(Locality { inputs, holders, cached, by_region });
+impl_root!(Locality { holders, cached, by_region });
 
 impl Locality {
-    pub fn add_job(&mut self, job: JobId, inputs: &[Digest], bytes: u64) {
-        if let Some(mean_blob_bytes) = bytes.checked_div(inputs.len() as u64) {
-            self.inputs.insert(job, Inputs { set: digest_of(inputs), mean_blob_bytes });
-        }
-    }
-
-    pub fn record_assignment(&mut self, job: JobId, agent: AgentId, region: Option<u32>, count: u64) {
+    pub fn record_assignment(&mut self, job: JobId, region: Option<u32>, count: u64) {
         if let Some(region) = region {
             *self.by_region.get_or_default((job, region)) += count;
         }
-        let Some(inputs) = self.uncached_inputs(job, agent) else { return };
-        let cached = self.cached.get_or_default(agent);
-        if cached.len() == CACHED_INPUTS_MAX {
-            self.holders.remove(&(cached.remove(0), agent));
+    }
+
+    /// Records that an agent has a shard's shared inputs.
+    pub fn record_download(&mut self, job: &Job, shard: ShardIndex, agent: AgentId) {
+        for (input, _) in job.stage_of(shard).into_iter().flat_map(|stage| stage.needs.inputs.shared()) {
+            if self
+                .cached
+                .get(&agent)
+                .is_some_and(|cached| cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|known| known == input))
+            {
+                continue;
+            }
+            let cached = self.cached.get_or_default(agent);
+            cached.retain(|known| known != input);
+            if cached.len() == CACHED_INPUTS_MAX {
+                self.holders.remove(&(cached.remove(0), agent));
+            }
+            cached.push(*input);
+            self.holders.insert((*input, agent), ());
         }
-        cached.push(inputs.set);
-        self.holders.insert((inputs.set, agent), ());
     }
 
     pub fn forget_job(&mut self, job: JobId) {
-        self.inputs.remove(&job);
         self.by_region.take_of(job);
     }
 
@@ -78,12 +71,10 @@ impl Locality {
         }
     }
 
-    fn uncached_inputs(&self, job: JobId, agent: AgentId) -> Option<Inputs> {
-        self.inputs.get(&job).copied().filter(|inputs| !self.holders.contains(&(inputs.set, agent)))
-    }
-
-    fn cache_holders(&self, job: JobId) -> impl Iterator<Item = AgentId> {
-        self.inputs.get(&job).into_iter().flat_map(|inputs| self.holders.of(inputs.set)).map(|(agent, ())| *agent)
+    /// Returns the agents that have a shard's largest shared input.
+    fn cache_holders(&self, job: &Job, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
+        let largest = job.stage_of(shard).and_then(|stage| stage.needs.inputs.shared().first());
+        largest.into_iter().flat_map(|(input, _)| self.holders.of(*input)).map(|(agent, ())| *agent)
     }
 
     /// Returns the share of a job's shards that went to a region, scaled to `whole`.
@@ -97,13 +88,13 @@ impl Scheduler {
     /// Returns the best agent for a shard of a job among those that have room and that `is_eligible`.
     pub(crate) fn best_agent(
         &self,
-        (id, job): (JobId, &Job),
+        (id, job, shard): (JobId, &Job, ShardIndex),
         demand: &Demand,
         is_eligible: impl Fn(AgentId) -> bool,
     ) -> Option<AgentId> {
         let workers = &self.workers;
         let mut candidates = workers.best_of_each_class(demand, &is_eligible);
-        let holders = self.locality.cache_holders(id).take(CACHE_HOLDERS_SEEN_MAX);
+        let holders = self.locality.cache_holders(job, shard).take(CACHE_HOLDERS_SEEN_MAX);
         let holders =
             holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));
@@ -111,21 +102,37 @@ impl Scheduler {
             [(.., only)] => Some(only),
             _ => candidates
                 .into_iter()
-                .min_by_key(|rank| (self.expected_cost(id, job, rank.2), *rank))
+                .min_by_key(|rank| (self.expected_cost((id, job, shard), rank.2), *rank))
                 .map(|rank| rank.2),
         }
     }
 
+    /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
+    pub(crate) fn download_us(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
+        let Some(stage) = job.stage_of(shard) else { return 0 };
+        let lacking =
+            stage.needs.inputs.shared().iter().filter(|(input, _)| !self.locality.holders.contains(&(*input, agent)));
+        let bytes = lacking
+            .map(|(_, bytes)| *bytes)
+            .fold(stage.needs.inputs.own_bytes(stage.local(shard)), u64::saturating_add);
+        self.workers[agent].link.download_us(bytes)
+    }
+
+    /// Records that an agent has all that it needs for a task.
+    pub(crate) fn record_start(&mut self, job: &Job, lease: LeaseId, agent: AgentId) {
+        self.locality.record_download(job, lease.shard, agent);
+        self.workers.update(agent, |worker| worker.last_job = Some(lease.job));
+    }
+
     /// Returns the expected time until an agent has the result of one more shard, with penalties, in nanoseconds.
-    fn expected_cost(&self, id: JobId, job: &Job, agent: AgentId) -> u128 {
+    fn expected_cost(&self, (id, job, shard): (JobId, &Job, ShardIndex), agent: AgentId) -> u128 {
         let worker = &self.workers[agent];
         let shard_us = u128::from(self.expected_ns(job, agent, job.shard_cost_ns()) / 1000);
         let shard_us = shard_us * u128::from(worker.assumed_slowdown_percent()) / 100;
         // The shards that it already holds go first, one per slot at a time.
         let waves = u128::from(worker.leases / worker.slots().unwrap_or(1)) + 1;
-        let download_us =
-            self.locality.uncached_inputs(id, agent).map_or(0, |inputs| inputs.mean_blob_bytes / DOWNLOAD_BYTES_PER_US);
-        let us = shard_us * waves + u128::from(u64::from(worker.latency_us) + download_us);
+        let us =
+            shard_us * waves + u128::from(worker.link.latency_us) + u128::from(self.download_us(job, shard, agent));
 
         let load = u64::from(worker.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
         let region = self

@@ -27,6 +27,10 @@ pub(crate) struct TaskHistory {
     pub memory_bytes: Option<u64>,
     /// The number of its attempts that were stopped on purpose.
     pub stop_count: AttemptNumber,
+    /// The number of those that were moved to another agent.
+    pub move_count: AttemptNumber,
+    /// Whether an agent has crashed while it was running.
+    pub has_seen_crash: bool,
     pub checkpoint: Option<SavedState>,
     /// How much of its time limit its checkpoints have used since its last failure.
     pub used_time: DurationMs,
@@ -143,6 +147,18 @@ impl Scheduler {
     pub(crate) fn add_rerun(&mut self, job: JobId, task: ShardIndex, rerun: Rerun, history: TaskHistory) {
         self.work_mut(job).histories.insert(task, history);
         self.tasks.reruns.insert((job, task), rerun);
+    }
+
+    pub(crate) fn set_task_history(&mut self, job: JobId, task: ShardIndex, history: TaskHistory) {
+        self.work_mut(job).histories.insert(task, history);
+    }
+
+    /// Clears a task of suspicion after its first crash. It runs in a sandbox, so a reboot is the likelier cause.
+    pub(crate) fn forgive_first_crash(&mut self, job: JobId, task: ShardIndex) {
+        let work = self.work_mut(job);
+        if !core::mem::replace(&mut work.histories.get_or_default(task).has_seen_crash, true) {
+            work.retries.get_mut(&task).into_iter().for_each(|retry| retry.crashed.clear());
+        }
     }
 
     /// Withdraws the results of tasks that are being requeued for the same [`Rerun`], and returns it.

@@ -17,8 +17,6 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
 const PROVIDER_CLASSES_MAX: usize = 256;
-/// A window grows no further than this, unless the agent's slots call for more.
-const WINDOW_MAX: u32 = 128;
 /// Maximum number of agents per class that are considered for being kept free for a shard.
 const WITHHELD_SEEN_MAX: usize = 256;
 /// The smallest window per slot, so that the next shard is always at hand.
@@ -33,6 +31,8 @@ const HUB_BOUND_WINDOW_MIN: u32 = 16;
 /// A window holds at least this much work per slot if that is measured tasks. Their results wait for an upload, during
 /// which the agent needs more to do, and tasks can share an upload only if the agent has them at the same time.
 const TASK_WINDOW_MS: u64 = 200;
+/// Links are ranked by the time that a download of this size takes.
+const RANKED_BYTES: u64 = 32 << 10;
 /// Caps a sample of the slowdown, so that an outage does not dominate the mean.
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
@@ -52,8 +52,7 @@ pub struct Worker {
     pub capacity: Resources,
     /// The sum of the reservations of its leases.
     pub reserved: Resources,
-    /// The round-trip time that its node measured.
-    pub latency_us: u32,
+    pub link: AgentLink,
     pub load_permille: u16,
     /// Moving share of its attempts that succeeded.
     pub reliability_permille: u16,
@@ -68,6 +67,8 @@ pub struct Worker {
     pub freed_by: EventIndex,
     /// The oldest and the newest job of which it has had a lease.
     pub(super) jobs: Option<(JobId, JobId)>,
+    /// The job of its last result or running task, whose software and shared inputs it has ready.
+    pub(crate) last_job: Option<JobId>,
     provider: ProviderId,
     /// The class of its last session, or `None` before the first.
     class: Option<u32>,
@@ -145,6 +146,11 @@ impl Worker {
         self.free().covers(demand.resources())
     }
 
+    /// Returns whether a shard could start without waiting for any other.
+    pub(crate) fn is_idle_for(&self, demand: &Demand) -> bool {
+        self.prefetched < self.free().count_of(demand.resources())
+    }
+
     /// Returns the share of the agent that a shard takes up, in slots.
     pub(crate) fn slots_blocked_by(&self, demand: &Demand) -> u32 {
         self.capacity.cores.div_ceil(self.capacity.count_of(demand.resources()).max(1))
@@ -152,7 +158,7 @@ impl Worker {
 
     /// Returns the size to which its window can grow.
     pub fn window_max(&self) -> u32 {
-        self.window_min().max(WINDOW_MAX)
+        limits::leases_max(self.capacity.cores)
     }
 
     /// Returns whether it is connected and takes much longer than the rest of its class.
@@ -184,7 +190,8 @@ impl Worker {
     fn compute_rank(&self, id: AgentId) -> Rank {
         let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
         let unreliability = u32::from(1000 - self.reliability_permille) / 16;
-        let penalty = unreliability * 64 + (self.latency_us / 1000).min(10_000) + u32::from(self.load_permille / 100);
+        let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
+        let penalty = unreliability * 64 + transfer_ms.min(10_000) as u32 + u32::from(self.load_permille / 100);
         (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
     }
 
@@ -238,9 +245,17 @@ impl Worker {
             true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
             false => (TURNAROUND_TARGET_MS, self.window_min()),
         };
-        let task_count = task_time.map_or(0, |time| u64::from(self.capacity.cores) * TASK_WINDOW_MS / time.0.max(1));
-        let window_min = window_min.max(task_count as u32);
-        if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
+        // What is in transit keeps no core busy.
+        let delay_ms = self.link.delay_ms();
+        let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
+        let (short_ms, long_ms) = (short_ms + transit_ms, long_ms + 2 * transit_ms);
+        let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cores) * ms / time.0.max(1));
+        let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
+        let window_min = wanted.min(self.window_max().into()) as u32;
+        if delay_ms > 0 && self.window < window_min {
+            // Doubling would take several round trips.
+            self.window = window_min;
+        } else if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
             self.window *= 2;
         } else if self.turnaround_16ms > long_ms * 16 && self.window > window_min {
             self.window = (self.window * 3 / 4).max(window_min);
@@ -452,9 +467,7 @@ impl Workers {
     }
 
     pub(crate) fn observe(&mut self, seen: &Observation) {
-        self.update(seen.agent, |worker| {
-            (worker.latency_us, worker.load_permille) = (seen.latency_us, seen.load_permille)
-        });
+        self.update(seen.agent, |worker| (worker.link, worker.load_permille) = (seen.link, seen.load_permille));
     }
 
     /// Adopts what follows from an agent's trust level.

@@ -51,7 +51,11 @@ impl Fixture {
     }
 
     fn observe(&mut self, index: usize, latency_us: u32, load_permille: u16) {
-        let seen = Observation { agent: self.agents[index], latency_us, load_permille };
+        let seen = Observation {
+            agent: self.agents[index],
+            link: AgentLink { latency_us, ..AgentLink::default() },
+            load_permille,
+        };
         self.hub.batch(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
     }
 
@@ -237,4 +241,13 @@ fn agent_classes_are_limited_for_each_provider() {
     assert_eq!(join(agents[0], 256), rejected, "its old class would remain");
     assert_eq!(join(agents[1], 256), Ok(()), "its old class disappears");
     assert_eq!(join(agents[0], 1), rejected);
+}
+
+#[test]
+fn agent_with_more_bandwidth_is_preferred() {
+    assert_second_is_preferred(|fixture| {
+        let link = AgentLink { download_bytes_per_s: 1_000_000, ..AgentLink::default() };
+        let seen = Observation { agent: fixture.agents[0], link, load_permille: 0 };
+        fixture.hub.batch(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
+    });
 }

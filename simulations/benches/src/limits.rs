@@ -112,7 +112,7 @@ pub async fn quic_streams(dir: &Path, connection_count: usize) -> Result<u64> {
     let address: SocketAddr =
         ready["address"].as_str().unwrap_or_default().parse().context("invalid server address")?;
     let pin = ready["public_key"].as_str().and_then(unhex::<32>).ok_or_else(|| anyhow!("missing server key"))?;
-    let mut config = Identity::generate().client_config(ALPN, pin);
+    let mut config = Identity::generate().client_config(ALPN, &[pin]);
     config.transport_config(Arc::new(transport()));
     let endpoint = bind_endpoint(LOCALHOST, EndpointConfig::default(), None).context("opening a socket")?;
     let mut connections = Vec::new();

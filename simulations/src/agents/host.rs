@@ -26,6 +26,7 @@ const STALLED_TASK_MS: u64 = 10_000;
 /// A shard that is being computed.
 struct Shard {
     assign: Assign,
+    /// In the future while a task is fetching its inputs.
     started: Instant,
     /// `None` while the shard is stalled or `transferring`.
     done_at: Option<Instant>,
@@ -87,8 +88,13 @@ impl SimHost {
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
-            let done_at = duration_ms.map(after_ms);
-            let shard = Shard { assign, started: Instant::now(), done_at, checkpoint_at, transferring: None };
+            let fetch_ms = if assign.kind == forge_adapters::command::KIND && rng.chance(150) {
+                rng.between(2_000, 9_000)
+            } else {
+                0
+            };
+            let done_at = duration_ms.map(|ms| after_ms(fetch_ms + ms));
+            let shard = Shard { assign, started: after_ms(fetch_ms), done_at, checkpoint_at, transferring: None };
             self.running.insert(shard.assign.lease, shard);
         }
     }
@@ -208,6 +214,9 @@ impl Host for SimHost {
     }
 
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        if self.running.get(&lease)?.started > Instant::now() {
+            return Some(AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None });
+        }
         let shard = self.running.get(&lease).filter(|shard| shard.started.elapsed().as_secs() > 0)?;
         let batch_size = program::result(&shard.assign)?.earlier.map(|earlier| u32::from(earlier.count) + 1);
         Some(AttemptStatus {

@@ -13,6 +13,7 @@ mod files_read_back;
 mod idempotent_submissions;
 mod job_limits_are_exact;
 mod jobs_stay_until_deleted;
+mod leader_is_stable;
 mod leases_exclusive_and_fenced;
 mod ledger_zero;
 mod long_shards_run_once;
@@ -21,6 +22,7 @@ mod no_success_lost;
 mod nodes_stay_up;
 mod one_final_result;
 mod one_outcome_per_task;
+mod only_unstarted_tasks_move;
 mod open_jobs_keep_their_blobs;
 mod pay_within_core_time;
 mod projection_matches_log;
@@ -42,6 +44,8 @@ use std::collections::BTreeSet;
 /// Something that happened in a run.
 #[derive(Debug)]
 pub enum Observation<'a> {
+    /// The faults have been over for long enough to elect a leader.
+    Settled,
     /// A node applies a batch to the state `before`. `known` is the head that other nodes reached after that batch.
     Folded { node: u64, before: Head, batch: &'a CommittedBatch, known: Option<Head> },
     /// A batch was applied for the first time. `world` is the resulting state, and `rederived` tells whether the batch
@@ -140,6 +144,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(rolled_back_node_is_repaired::RolledBackNodeIsRepaired::default()),
         Box::new(archive_covers_purge::ArchiveCoversPurge::default()),
         Box::new(votes_are_kept::VotesAreKept::default()),
+        Box::new(leader_is_stable::LeaderIsStable::default()),
+        Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

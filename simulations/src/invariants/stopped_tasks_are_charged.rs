@@ -19,7 +19,9 @@ impl Invariant for StoppedTasksAreCharged {
         let mut unpaid = BTreeSet::new();
         for (_, event) in batch.batch.events() {
             match event {
-                Event::AttemptsObserved(e) => self.running.extend(e.attempts.iter().map(|status| status.lease)),
+                Event::AttemptsObserved(e) => {
+                    self.running.extend(e.attempts.iter().filter(|status| status.ran.0 > 0).map(|status| status.lease))
+                }
                 Event::LeaseRevoked(e) => {
                     let stopped = e
                         .shards

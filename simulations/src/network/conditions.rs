@@ -42,8 +42,8 @@ impl LinkConditions {
 
     /// Draws the fate of a message. If `is_numbered`, the protocol detects loss and duplicates itself; otherwise the
     /// stream masks both, and loss only adds latency.
-    pub(super) fn transit(&self, rng: &mut SimRng, trace: &Trace, is_numbered: bool) -> Transit {
-        let mut after = rng.ms(self.delay_ms.0, self.delay_ms.1);
+    pub(super) fn transit(&self, distance: Duration, rng: &mut SimRng, trace: &Trace, is_numbered: bool) -> Transit {
+        let mut after = distance + rng.ms(self.delay_ms.0, self.delay_ms.1);
         if self.late_permille > 0 && rng.chance(self.late_permille) {
             after += rng.ms(self.late_ms.0, self.late_ms.1);
             trace.count_fault("message delayed");

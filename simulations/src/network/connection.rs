@@ -169,7 +169,7 @@ impl forge_network::Connection for Connection {
     }
 
     fn rtt(&self) -> Duration {
-        RTT
+        RTT + 2 * self.0.out.delay()
     }
 }
 

@@ -2,12 +2,14 @@
 
 mod conditions;
 mod connection;
+mod geography;
 mod pipe;
 mod transport;
 mod votes;
 
 pub use conditions::{LinkConditions, Transit};
 pub use connection::Connection;
+pub use geography::Geography;
 use pipe::VoteMessages;
 pub use pipe::{End, Pipe};
 pub use transport::NodeTransport;
@@ -56,6 +58,7 @@ struct Listener {
 pub struct Network(Arc<Mutex<Inner>>);
 
 struct Inner {
+    geography: Geography,
     conditions: LinkConditions,
     /// Directions in which all messages are lost.
     cut: BTreeSet<(Endpoint, Endpoint)>,
@@ -74,6 +77,7 @@ impl Network {
     pub fn new(rng: SimRng, trace: Trace, on_promise: Arc<OnPromise>) -> Network {
         Network(Arc::new(Mutex::new(Inner {
             conditions: LinkConditions::perfect(),
+            geography: Geography::default(),
             cut: BTreeSet::new(),
             listeners: BTreeMap::new(),
             pipes: Vec::new(),
@@ -82,6 +86,10 @@ impl Network {
             next_pipe: 0,
             on_promise,
         })))
+    }
+
+    pub fn set_geography(&self, geography: Geography) {
+        lock(&self.0).geography = geography;
     }
 
     pub fn set_conditions(&self, conditions: LinkConditions) {
@@ -166,7 +174,8 @@ impl Network {
             inner.trace.count_fault("message cut by partition");
             return Transit::Cut { breaks_after: inner.rng.ms(IDLE_MS.0, IDLE_MS.1) };
         }
-        inner.conditions.transit(&mut inner.rng, &inner.trace, pipe.is_numbered)
+        let distance = inner.geography.send(pipe.from, pipe.to, bytes.len());
+        inner.conditions.transit(distance, &mut inner.rng, &inner.trace, pipe.is_numbered)
     }
 
     fn note_arrived(&self, pipe: &Pipe, bytes: &[u8]) {
@@ -187,7 +196,7 @@ impl Network {
                 _ => true,
             };
             match up && !inner.cut.contains(&(from, to)) {
-                true => inner.conditions.transit(&mut inner.rng, &inner.trace, true),
+                true => inner.conditions.transit(inner.geography.delay(from, to), &mut inner.rng, &inner.trace, true),
                 false => Transit::Lost,
             }
         };

@@ -67,6 +67,11 @@ impl Pipe {
         Pipe { network, number, from, to, is_numbered, votes, state, arrived, room }
     }
 
+    /// Returns the one-way delay that is due to distance.
+    pub(super) fn delay(&self) -> Duration {
+        lock(&self.network.0).geography.delay(self.from, self.to)
+    }
+
     pub(super) fn count_fault(&self, fault: &'static str) {
         self.network.count_fault(fault);
     }

@@ -112,7 +112,14 @@ impl Network {
             };
             let up = there && !inner.cut.contains(&(from, to)) && !inner.cut.contains(&(to, from));
             let (least, most) = inner.conditions.delay_ms;
-            (up, if up { inner.rng.ms(2 * least, 2 * most) } else { inner.rng.ms(CONNECT_MS.0, CONNECT_MS.1) })
+            (
+                up,
+                if up {
+                    2 * inner.geography.delay(from, to) + inner.rng.ms(2 * least, 2 * most)
+                } else {
+                    inner.rng.ms(CONNECT_MS.0, CONNECT_MS.1)
+                },
+            )
         };
         tokio::time::sleep(wait).await;
         if up { Ok(()) } else { Err(io::ErrorKind::TimedOut.into()) }

@@ -105,3 +105,23 @@ async fn agent_cannot_probe_for_existing_blobs() {
     // The blob has used up the limit just like a new one.
     upload(&node, &leased.access, &[8; TILE_BYTES]).await.is(413);
 }
+
+#[tokio::test]
+async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
+    let mut cluster = LocalCluster::start().await;
+    let leased = lease(&mut cluster).await;
+    let (node, output) = (cluster.client().with_key(""), Vec::from_iter(0..TILE_BYTES as u8));
+    let path = upload_path(&leased.access, &output);
+    let put = async |headers: &[(&str, &str)], range: std::ops::Range<usize>| {
+        node.try_send(Method::PUT, &path, headers, Some(output[range].to_vec())).await.expect("a response")
+    };
+    put(&[("forge-part", "8")], 0..1).await.is(400);
+    put(&[("forge-part", "7")], 0..TILE_BYTES).await.is(204);
+    put(&[("forge-part", "1")], 50..TILE_BYTES).await.is(204);
+    assert_eq!(put(&[("forge-part", "7"), ("upload-offset", "1")], 0..0).await.json()["upload_offset"], 0);
+    put(&[("forge-part", "0")], 0..20).await.is(204);
+    assert_eq!(put(&[("forge-part", "0"), ("upload-offset", "50")], 0..0).await.json()["upload_offset"], 20);
+    put(&[("forge-part", "0"), ("upload-offset", "20")], 20..50).await.is(204);
+    assert_eq!(put(&[("forge-join", "2")], 0..0).await.is(201).json()["bytes"], TILE_BYTES);
+    assert_eq!(put(&[("forge-join", "2")], 0..0).await.problem(), "digest-mismatch");
+}

@@ -27,10 +27,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A younger attempt is not reported, because each of its phases would cost an event.
-const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
+pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
 /// A result is held back for this fraction of its program's time, up to a maximum, in case the agent is signalled next.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
+/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its cores.
+const REVOKED_GRACE_MAX: Duration = Duration::from_secs(10);
 const SIGTERM: u8 = 15;
 
 /// A running shard. A [`Host`] provides it as its [extension](Host::extension).
@@ -57,6 +59,8 @@ struct Course {
     /// The number of calls of its batch that have started.
     call_count: u32,
     is_revoked: bool,
+    /// Whether a checkpoint is wanted even so.
+    is_suspended: bool,
 }
 
 /// What an executor needs to know if it keeps processes between shards.
@@ -67,6 +71,8 @@ pub struct Placement {
     pub project: ProjectId,
     /// What such processes may hold while this shard runs.
     pub room: Resources,
+    /// How long the shard has been in the agent's queue.
+    pub waited: Duration,
 }
 
 /// An entry of a task's output tree.
@@ -172,6 +178,15 @@ impl Attempt {
         course.is_revoked
     }
 
+    pub(crate) fn suspend(&self) {
+        self.course().is_suspended = true;
+    }
+
+    pub(crate) fn wants_checkpoint(&self) -> bool {
+        let course = self.course();
+        course.is_suspended || !course.is_revoked
+    }
+
     /// Returns whether only the logs are still wanted.
     pub(crate) fn is_revoked(&self) -> bool {
         self.course().is_revoked
@@ -181,13 +196,16 @@ impl Attempt {
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         self.shutdown
             .stop_within(Instant::now(), grace_period, can_checkpoint)
-            .or(self.is_revoked().then_some(grace_period))
+            .or(self.is_revoked().then_some(grace_period.min(REVOKED_GRACE_MAX)))
     }
 
     /// Returns what to report about a task.
     pub(crate) fn status(&self) -> Option<AttemptStatus> {
-        let (terms, course, now) =
-            (self.terms.filter(|_| self.created.elapsed() >= REPORTED_AGE_MIN)?, *self.course(), Instant::now());
+        let (terms, course, now) = (
+            self.terms.filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?,
+            *self.course(),
+            Instant::now(),
+        );
         let phase = match course {
             Course { started: None, .. } => Phase::Fetching,
             Course { ended: None, .. } => Phase::Running,

@@ -6,17 +6,18 @@
 //! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
 
 mod cache;
+mod fetch;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transfer;
 
 use crate::machine::disk;
 use cache::{Cache, Entry, User};
+pub(crate) use forge_client::Upload;
 use forge_event::{Digest, JobId, ProjectId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::{self, Fault};
 use forge_protocol::CachedBlobs;
-use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -28,8 +29,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use transfer::{Part, Transfers};
-pub(crate) use transfer::{Upload, is_refusal};
+use transfer::Transfers;
+pub(crate) use transfer::is_refusal;
 
 /// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
@@ -68,6 +69,16 @@ impl Blobs {
             runtime,
             round: Mutex::new((None, Instant::now())),
         }
+    }
+
+    /// Has new transfers try this base URL, if there is one, before those that their assignments list.
+    pub(crate) fn prefer(&self, url: Option<String>) {
+        self.transfers.prefer(url);
+    }
+
+    /// Returns the rate of recent large downloads, in bytes per second.
+    pub(crate) fn bandwidth(&self) -> Option<u64> {
+        self.transfers.bandwidth()
     }
 
     /// Returns the next cached blobs to ask the hub about, if any are due.
@@ -173,7 +184,7 @@ impl ShardBlobs {
 
     /// Uploads a blob without caching it.
     pub(crate) fn upload(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
-        self.block_on(self.blobs.transfers.upload(&self.access(), digest, upload, &self.cancelled))
+        self.block_on(self.blobs.transfers.upload(&self.access(), digest, upload))
     }
 
     /// Uploads what a task has written, and keeps trying for as long as the task has its lease.
@@ -214,8 +225,12 @@ impl ShardBlobs {
         *self.access.lock().unwrap_or_else(PoisonError::into_inner) = access.into();
     }
 
-    /// Returns the permission to read a blob. A task's assignment lists no sizes, so it asks the cache or else a node.
     fn grant(&self, digest: &Digest) -> Result<BlobGrant, Fault> {
+        self.block_on(self.ask_for_grant(digest))
+    }
+
+    /// Returns the permission to read a blob. A task's assignment lists few sizes, so it asks the cache or else a node.
+    async fn ask_for_grant(&self, digest: &Digest) -> Result<BlobGrant, Fault> {
         if let Some(grant) = self.access().read.iter().find(|grant| grant.digest == *digest) {
             return Ok(grant.clone());
         }
@@ -223,7 +238,7 @@ impl ShardBlobs {
         let query = self.access().read_query.clone().ok_or_else(not_granted)?;
         let bytes = match self.blobs.cache.bytes(digest) {
             Some(bytes) => bytes,
-            None => self.block_on(self.blobs.transfers.size(&self.access(), digest, &query))?,
+            None => self.blobs.transfers.size(&self.access(), *digest, &query).await?,
         };
         Ok(BlobGrant { digest: *digest, bytes, query })
     }
@@ -250,11 +265,19 @@ impl ShardBlobs {
     }
 
     fn open(&self, digest: &Digest) -> Result<(Arc<Entry>, Arc<File>), Fault> {
+        self.open_as(digest, || Ok(self.grant(digest)?.bytes))
+    }
+
+    fn open_as(
+        &self,
+        digest: &Digest,
+        bytes: impl Fn() -> Result<u64, Fault>,
+    ) -> Result<(Arc<Entry>, Arc<File>), Fault> {
         let mut files = self.open.files.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(open) = files.iter().rev().find(|(entry, _)| entry.digest == *digest) {
             return Ok(open.clone());
         }
-        let open = self.blobs.cache.entry_for(&self.user, *digest, self.grant(digest)?.bytes).map_err(disk_error)?;
+        let open = self.blobs.cache.entry_for(&self.user, *digest, bytes()?).map_err(disk_error)?;
         if files.len() == OPEN_MAX {
             files.pop_front();
         }
@@ -262,39 +285,29 @@ impl ShardBlobs {
         Ok(open)
     }
 
-    /// Downloads what is missing of `range` into the entry's `file`.
+    /// Makes `range` readable. If that takes a download, it includes what is likely to be read next.
     fn ensure(&self, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
+        if range.end <= entry.bytes && entry.next_download(&range).is_none() {
+            return Ok(());
+        }
+        self.block_on(self.download(&self.grant(&entry.digest)?, entry, file, entry.with_read_ahead(range)))
+    }
+
+    /// Downloads what is missing of `range` into the entry's `file`.
+    async fn download(&self, grant: &BlobGrant, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
         if range.end > entry.bytes {
             let detail = format!("blob {} has {} bytes, not {}", entry.digest, entry.bytes, range.end);
             return Err(Fault::new("blob-unreadable", detail));
         }
-        if entry.next_download(&range).is_none() {
-            return Ok(());
+        while entry.next_download(&range).is_some() {
+            // Whoever waits here finds the blocks that were downloaded in the meantime.
+            let _turn = entry.download.lock().await;
+            let Some(next) = entry.next_download(&range) else { break };
+            self.blobs.cache.reserve(entry, &next);
+            self.blobs.transfers.download(&self.access(), grant, next.clone(), &entry.hashes, file).await?;
+            entry.add(&next).map_err(disk_error)?;
         }
-        let (grant, transfers) = (&self.grant(&entry.digest)?, &self.blobs.transfers);
-        self.block_on(async {
-            loop {
-                // Whoever waits here finds the blocks that were downloaded in the meantime.
-                let _turn = entry.download.lock().await;
-                let Some(next) = entry.next_download(&range) else { return Ok(()) };
-                let part = if next == (0..entry.bytes) {
-                    Part::Whole
-                } else {
-                    let hashes = match entry.hashes.get() {
-                        Some(hashes) => hashes,
-                        None => {
-                            let hashes = transfers.block_hashes(&self.access(), grant).await?;
-                            entry.hashes.get_or_init(|| hashes)
-                        }
-                    };
-                    let blocks = (next.start / BLOCK_BYTES) as usize..next.end.div_ceil(BLOCK_BYTES) as usize;
-                    Part::Blocks { range: next.clone(), hashes: &hashes[blocks] }
-                };
-                self.blobs.cache.reserve(entry, &next);
-                transfers.download(&self.access(), grant, &part, file).await?;
-                entry.add(&next).map_err(disk_error)?;
-            }
-        })
+        Ok(())
     }
 
     /// Copies an upload into the cache, unless it is there already or being downloaded.
@@ -306,7 +319,7 @@ impl ShardBlobs {
             return Ok(());
         }
         self.blobs.cache.reserve(&entry, &whole);
-        upload.copy_to(&file)?;
+        disk::split(whole.clone()).try_for_each(|part| file.write_all_at(&upload.read(part.clone())?, part.start))?;
         entry.add(&whole)
     }
 

@@ -2,7 +2,10 @@
 
 use super::cache::{CHUNK_BYTES, WHOLE_BYTES_MAX};
 use super::*;
+use forge_adapters::command::Slice;
+use forge_api::{Code, Problem};
 use forge_projections::adapter::Blobs as _;
+use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::blocks::BlockHasher;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
@@ -49,6 +52,15 @@ impl Hub {
         if head[0].starts_with("PUT") {
             let mut body = vec![0; number(header("content-length: ").expect("uploads state their length"))];
             reader.read_exact(&mut body)?;
+            // This hub has no partial uploads, and loses all parts.
+            let code = if header("forge-part").is_some() { Code::DigestMismatch } else { Code::OffsetMismatch };
+            if header("upload-offset: ") != Some("0") {
+                return write!(
+                    stream,
+                    "HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n{}",
+                    Problem::new(code, "").to_value()
+                );
+            }
             assert!(head[0].contains(&Digest::of(&body).to_string()), "{}", head[0]);
             self.uploads.lock().expect("not poisoned").push(body);
             return stream.write_all(b"HTTP/1.1 201 Created\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
@@ -168,7 +180,7 @@ fn pattern(bytes: u64) -> Vec<u8> {
 }
 
 #[test]
-fn corrupt_downloads_and_block_hashes_are_fetched_again_from_the_next_hub() {
+fn corrupt_downloads_and_block_hashes_are_fetched_again() {
     let hub = Hub { corrupts_hashes: true.into(), ..Hub::with([pattern(1000), pattern(LARGE_BYTES)]) };
     let rig = Rig::new(hub, AMPLE_CACHE_BYTES);
     for blob in [0, 1] {
@@ -188,6 +200,16 @@ fn only_the_blocks_that_are_read_or_linked_are_downloaded() {
     rig.read(0, 0..LARGE_BYTES).expect("read the rest");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
     assert_eq!(rig.read(0, LARGE_BYTES..LARGE_BYTES + 1).map_err(|fault| fault.code), Err("blob-unreadable"));
+}
+
+#[test]
+fn task_downloads_only_the_blocks_of_a_pack_that_hold_its_files() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
+    for offset in [3 * BLOCK_BYTES, 3 * BLOCK_BYTES + 500, 9 * BLOCK_BYTES] {
+        rig.task().fetch([Slice { digest: rig.hub.blobs[0].0, offset, bytes: 500 }]).expect("fetch");
+        rig.read(0, offset..offset + 500).expect("read");
+    }
+    assert_eq!(rig.downloaded_bytes(), 2 * BLOCK_BYTES);
 }
 
 #[test]

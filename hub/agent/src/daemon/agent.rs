@@ -3,6 +3,7 @@
 use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
+use super::preferred_hub::PreferredHub;
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
@@ -11,10 +12,12 @@ use crate::session::{self, AgentState, End, Host, Order, ShardEvent};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
 use forge_event::{AgentId, AttemptStatus, Digest, LeaseId};
-use forge_network::Identity;
+use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::{AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, Welcome};
+use forge_protocol::{
+    ALPN_AGENT, AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, Welcome,
+};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -142,8 +145,7 @@ struct LocalHost {
     folder: PathBuf,
     /// The address that the agent last dialled.
     hub: String,
-    /// Whether the owner has named the hub to try first.
-    has_preferred_hub: bool,
+    preferred_hub: Option<PreferredHub>,
     phase: watch::Sender<Phase>,
 }
 
@@ -165,6 +167,10 @@ impl Host for LocalHost {
         self.work.cancel(lease);
     }
 
+    fn suspend(&mut self, lease: LeaseId) {
+        self.work.suspend(lease);
+    }
+
     fn renew(&mut self, assign: Assign) {
         self.work.renew(assign);
     }
@@ -183,6 +189,10 @@ impl Host for LocalHost {
 
     async fn next(&mut self) -> ShardEvent {
         self.work.next().await
+    }
+
+    fn bandwidth(&self) -> Option<u32> {
+        self.work.blobs.bandwidth().map(|rate| rate.try_into().unwrap_or(u32::MAX))
     }
 
     fn load_permille(&self) -> u16 {
@@ -222,8 +232,13 @@ impl Host for LocalHost {
     }
 
     fn hubs_changed(&mut self, hubs: &[HubAddress]) {
-        if !hubs.is_empty() && self.stored.hubs != hubs {
-            self.stored.hubs = hubs.to_vec();
+        let mut hubs = hubs.to_vec();
+        if hubs.is_empty() {
+            return;
+        }
+        self.preferred_hub.iter().for_each(|hub| hub.add_to(&mut hubs));
+        if self.stored.hubs != hubs {
+            self.stored.hubs = hubs;
             self.save();
         }
     }
@@ -261,9 +276,14 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
     let (counts, shutdown) = (work.counts.clone(), work.shutdown.clone());
-    let has_preferred_hub = config.hub.is_some();
-    let host =
-        LocalHost { work, stored, has_preferred_hub, folder: config.data, hub: String::new(), phase: phase_sender };
+    let host = LocalHost {
+        work,
+        stored,
+        preferred_hub: config.hub,
+        folder: config.data,
+        hub: String::new(),
+        phase: phase_sender,
+    };
     let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
@@ -284,7 +304,8 @@ async fn serve_sessions(
 ) -> Stopped {
     let mut pause = PAUSE_MIN;
     let mut outages = OutageLog::default();
-    let mut next = if agent.host.has_preferred_hub { 0 } else { rand::random_range(0..agent.host.stored.hubs.len()) };
+    // The node of the last session, unless the agent is to return to it.
+    let mut avoided = None;
     let mut duplicate_since = None;
     let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
     loop {
@@ -298,16 +319,24 @@ async fn serve_sessions(
             Order::Drain if unreached_since.elapsed() > DRAIN_DIAL_DEADLINE => return Stopped::Undelivered,
             Order::Drain | Order::Run => {}
         }
-        let hub = agent.host.stored.hubs[next % agent.host.stored.hubs.len()].clone();
-        agent.host.hub.clone_from(&hub.address);
-        let known = agent.host.stored.hubs.clone();
+        let (known, preferred) = (agent.host.stored.hubs.clone(), agent.host.preferred_hub.clone());
+        let is_preferred = |hub: &HubAddress| match &preferred {
+            Some(preferred) => preferred.is(hub),
+            None => avoided.as_ref() != Some(hub),
+        };
         let dialled = tokio::select! {
             biased;
             Ok(()) = order.changed() => continue,
-            dialled = agent.while_offline(fleet.connect_to_known(&key, &hub, &known)) => dialled,
+            dialled = agent.while_offline(fleet.dialer().connect(&key, ALPN_AGENT, &known, is_preferred)) => dialled,
         };
+        avoided = dialled.as_ref().ok().map(|(_, hub)| (*hub).clone());
+        agent.host.hub = avoided.as_ref().unwrap_or(&known[0]).to_string();
         let end = match dialled {
-            Ok(connection) => {
+            Ok((connection, hub)) => {
+                // Where only this URL leads to the cluster, files have to take it too.
+                let tunnel = connection.is_tunnelled().then(|| hub.url.clone());
+                tunnel.iter().for_each(|url| agent.host.hub.clone_from(url));
+                agent.host.work.blobs.prefer(tunnel);
                 connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
                 session::run(&connection, agent, order).await
             }
@@ -332,11 +361,10 @@ async fn serve_sessions(
                 }
                 pause = pause.min(PAUSE_MAX / 4);
             }
-            // Reconnect to the same node.
-            End::Closed { code: CloseCode::Rejoin, .. } => {}
-            _ => next += 1,
+            End::Closed { code: CloseCode::Rejoin, .. } => avoided = None,
+            _ => {}
         }
-        outages.session_ended(agent.host.stored.agent, &hub.address, &end);
+        outages.session_ended(agent.host.stored.agent, &agent.host.hub, &end);
         // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
         pause = (pause * 2).min(PAUSE_MAX);

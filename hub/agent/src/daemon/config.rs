@@ -1,6 +1,6 @@
 //! Agent configuration.
 
-use super::moved_hub::MovedHub;
+use super::preferred_hub::PreferredHub;
 use crate::executors::python::interpreters::Python;
 use crate::executors::{Registry, TaskConfig};
 use crate::machine;
@@ -17,7 +17,7 @@ pub struct AgentConfig {
     /// The name under which operators see this machine.
     pub host: String,
     /// A hub to try before the ones that the agent knows.
-    pub hub: Option<MovedHub>,
+    pub hub: Option<PreferredHub>,
     /// Cores to offer; at least 1. Most shards take one.
     pub slots: u32,
     /// Memory to offer.

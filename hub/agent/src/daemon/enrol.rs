@@ -1,7 +1,8 @@
 //! Enrolment: exchanges a token for an agent identity.
 
 use super::agent::{PAUSE_MAX, PAUSE_MIN};
-use super::fleet::{DialError, Fleet};
+use super::dial::DialError;
+use super::fleet::Fleet;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::disk::private_folder;
 use crate::work::activity::{OutageLog, with_causes};
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 /// Timeout for the hub's response, which includes committing the enrolment.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(15);
-/// How many times every hub in the token is tried.
+/// How many times the hubs in the token are tried.
 const ROUNDS: u32 = 5;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
@@ -107,11 +108,11 @@ impl Fleet {
         let mut hubs = token.hubs.clone();
         hubs.extend(earlier.iter().flat_map(|stored| &stored.hubs).filter(|hub| !token.hubs.contains(hub)).cloned());
         let request = AgentToHub::Enrol { secret: token.secret };
-        let (mut outages, mut pause, mut next) = (OutageLog::default(), PAUSE_MIN, rand::random_range(0..hubs.len()));
-        tracing::info!(hub = %hubs[next].address, "enrolling");
+        let (mut outages, mut pause, mut next) = (OutageLog::default(), PAUSE_MIN, 0);
+        tracing::info!(hub = %hubs[next], "enrolling");
         let response = loop {
             let hub = &hubs[next % hubs.len()];
-            let why = match try_hub(self, &key, &request, hub).await {
+            let why = match try_hub(self, &key, &request, &hubs, next).await {
                 Ok(response) => break response,
                 Err(EnrolError::Unreachable(error)) => with_causes(&error),
                 Err(EnrolError::NoResponse { address }) => {
@@ -120,7 +121,7 @@ impl Fleet {
                 Err(EnrolError::Rejected(rejection @ EnrolRejection::Unavailable)) => rejection.explanation().into(),
                 Err(error) => return Err(error),
             };
-            outages.cannot("enrol", &hub.address, &why);
+            outages.cannot("enrol", &hub.to_string(), &why);
             // Full jitter, because a whole fleet may be waiting for the same hub.
             tokio::time::sleep(rand::random_range(Duration::ZERO..pause)).await;
             (pause, next) = ((pause * 2).min(PAUSE_MAX), next + 1);
@@ -162,29 +163,31 @@ pub(crate) async fn try_hubs(
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
         }
-        for hub in hubs {
-            match try_hub(fleet, key, request, hub).await {
-                Ok(enrolled) => return Ok(enrolled),
-                Err(error @ EnrolError::Rejected(rejection)) if rejection != EnrolRejection::Unavailable => {
-                    return Err(error);
-                }
-                Err(error) => {
-                    *may_be_enrolled |= matches!(error, EnrolError::NoResponse { .. } | EnrolError::Rejected(_));
-                    last = error;
-                }
+        match try_hub(fleet, key, request, hubs, round as usize).await {
+            Ok(enrolled) => return Ok(enrolled),
+            Err(error @ EnrolError::Rejected(rejection)) if rejection != EnrolRejection::Unavailable => {
+                return Err(error);
+            }
+            Err(error) => {
+                *may_be_enrolled |= matches!(error, EnrolError::NoResponse { .. } | EnrolError::Rejected(_));
+                last = error;
             }
         }
     }
     Err(last)
 }
 
+/// Sends `request` to one hub. Each `round` prefers another, in case the last one responds but cannot help.
 async fn try_hub(
     fleet: &Fleet,
     key: &Identity,
     request: &AgentToHub,
-    hub: &HubAddress,
+    hubs: &[HubAddress],
+    round: usize,
 ) -> Result<forge_protocol::Enrolled, EnrolError> {
-    let connection = fleet.connect(key, ALPN_ENROL, hub).await.map_err(EnrolError::Unreachable)?;
+    let is_preferred = |hub: &HubAddress| *hub == hubs[round % hubs.len()];
+    let (connection, hub) =
+        fleet.dialer().connect(key, ALPN_ENROL, hubs, is_preferred).await.map_err(EnrolError::Unreachable)?;
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
         send.write_all(&frame::encode(request)).await.ok()?;
@@ -199,6 +202,6 @@ async fn try_hub(
     match response {
         Some(HubToAgent::Enrolled(enrolled)) => Ok(enrolled),
         Some(HubToAgent::EnrolRejected(rejection)) => Err(EnrolError::Rejected(rejection)),
-        _ => Err(EnrolError::NoResponse { address: hub.address.clone() }),
+        _ => Err(EnrolError::NoResponse { address: hub.to_string() }),
     }
 }

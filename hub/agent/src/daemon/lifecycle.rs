@@ -123,7 +123,7 @@ impl Fleet {
                     needs_enrolment = true;
                 }
                 outcome => {
-                    let _ = tokio::time::timeout(STOP_DEADLINE, self.close()).await;
+                    let _ = tokio::time::timeout(STOP_DEADLINE, self.dialer().close()).await;
                     return outcome;
                 }
             }

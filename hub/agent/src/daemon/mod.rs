@@ -3,9 +3,10 @@
 pub mod agent;
 pub mod capabilities;
 pub mod config;
+pub mod dial;
 pub mod enrol;
 pub mod fleet;
 pub mod lifecycle;
-pub mod moved_hub;
+pub mod preferred_hub;
 pub mod replace_key;
 pub mod status;

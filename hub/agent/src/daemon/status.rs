@@ -1,6 +1,7 @@
 //! Queries the hub for an agent's status. It authenticates with the agent's key, because providers have no API key.
 
-use super::fleet::{DialError, Fleet, StartError};
+use super::dial::DialError;
+use super::fleet::{Fleet, StartError};
 use crate::data_dir::{KEY_FILE, Stored};
 use forge_network::Identity;
 use forge_protocol::{ALPN_STATUS, CloseCode, HubAddress};
@@ -29,19 +30,16 @@ impl Fleet {
     pub async fn status(&self, data: &Path) -> Result<String, StatusError> {
         let stored = Stored::load(data).map_err(StartError::from)?;
         let key = Identity::load(&data.join(KEY_FILE)).map_err(StartError::from)?;
-        let mut last = StatusError::Start(StartError::NoHubs { agent: stored.agent });
-        for hub in &stored.hubs {
-            match ask(self, &key, hub).await {
-                Ok(status) => return Ok(status),
-                Err(error) => last = error,
-            }
+        if stored.hubs.is_empty() {
+            return Err(StartError::NoHubs { agent: stored.agent }.into());
         }
-        Err(last)
+        ask(self, &key, &stored.hubs).await
     }
 }
 
-async fn ask(fleet: &Fleet, key: &Identity, hub: &HubAddress) -> Result<String, StatusError> {
-    let connection = fleet.connect(key, ALPN_STATUS, hub).await.map_err(StatusError::Unreachable)?;
+async fn ask(fleet: &Fleet, key: &Identity, hubs: &[HubAddress]) -> Result<String, StatusError> {
+    let (connection, hub) =
+        fleet.dialer().connect(key, ALPN_STATUS, hubs, |_| true).await.map_err(StatusError::Unreachable)?;
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
         // The hub only sees a stream once something is sent on it, so finish it right away.
@@ -51,5 +49,5 @@ async fn ask(fleet: &Fleet, key: &Identity, hub: &HubAddress) -> Result<String, 
     let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
     let reason = connection.close_reason().map_or_else(|| "timed out".into(), |end| end.to_string());
     connection.close(CloseCode::Done.number().into(), b"done");
-    response.ok_or_else(|| StatusError::NoResponse { address: hub.address.clone(), reason })
+    response.ok_or_else(|| StatusError::NoResponse { address: hub.to_string(), reason })
 }

@@ -60,6 +60,7 @@ struct AgentFile {
 #[serde(deny_unknown_fields)]
 struct HubEntry {
     address: String,
+    url: String,
     public_key: String,
 }
 
@@ -80,8 +81,9 @@ impl Stored {
         let damaged = |reason: String| StoreError::Damaged { path: path.clone(), reason };
         let file: AgentFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
         let key = |text: &str| unhex::<32>(text).ok_or_else(|| damaged(format!("{text:?} is not 64 hex digits")));
-        let hubs =
-            file.hub.iter().map(|h| Ok(HubAddress { address: h.address.clone(), public_key: key(&h.public_key)? }));
+        let hubs = file.hub.iter().map(|h| {
+            Ok(HubAddress { address: h.address.clone(), url: h.url.clone(), public_key: key(&h.public_key)? })
+        });
         Ok(Stored {
             agent: file.agent.parse().map_err(|e| damaged(format!("{e}")))?,
             provider: file.provider.parse().map_err(|e| damaged(format!("{e}")))?,
@@ -98,7 +100,11 @@ impl Stored {
     /// # Errors
     /// [`StoreError::Io`].
     pub fn save(&self, folder: &Path) -> Result<(), StoreError> {
-        let hub = |h: &HubAddress| HubEntry { address: h.address.clone(), public_key: hex(&h.public_key) };
+        let hub = |h: &HubAddress| HubEntry {
+            address: h.address.clone(),
+            url: h.url.clone(),
+            public_key: hex(&h.public_key),
+        };
         let file = AgentFile {
             agent: self.agent.to_string(),
             provider: self.provider.to_string(),
@@ -135,7 +141,7 @@ mod tests {
             agent: AgentId(37),
             provider: ProviderId(12),
             cluster: Digest([3; 32]),
-            hubs: vec![HubAddress { address: "127.0.0.1:7401".into(), public_key: [9; 32] }],
+            hubs: vec![HubAddress { address: "127.0.0.1:7401".into(), url: String::new(), public_key: [9; 32] }],
             incarnation: EventIndex(1_000_043),
             position: 300,
             chain: [7; 32],

@@ -44,6 +44,14 @@ pub trait Executor: Send + Sync + 'static {
     /// The adapter version whose payloads this executor understands.
     fn version(&self) -> u16;
 
+    /// Downloads what a shard will read, while it waits for a core. `shard` is its number in the job.
+    ///
+    /// # Errors
+    /// They are ignored, because running the shard meets them again.
+    fn prefetch(&self, _payload: &[u8], _shard: u32, _blobs: &crate::blobs::ShardBlobs) -> Result<(), Stop> {
+        Ok(())
+    }
+
     /// Whether this payload takes only microseconds, in which case it runs inline on the session's task.
     fn is_instant(&self, _payload: &[u8]) -> bool {
         false

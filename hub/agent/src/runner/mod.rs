@@ -26,7 +26,7 @@ mod process;
 pub(crate) mod readable;
 mod request;
 mod scratch;
-mod staging;
+pub(crate) mod staging;
 mod supervisor;
 pub(crate) mod tree;
 mod usage;

@@ -20,6 +20,12 @@ fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
     Some(if ns < 0 { epoch - distance } else { epoch + distance })
 }
 
+/// Downloads the contents of these entries together, so that creating their files does not wait for each in turn.
+pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Host) -> Result<(), Stop> {
+    let slices = entries.into_iter().filter_map(TreeEntry::stored).copied();
+    Ok(ShardBlobs::of(host).map_or(Ok(()), |blobs| blobs.fetch(slices))?)
+}
+
 /// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
 pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
     let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
@@ -59,6 +65,7 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
 fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {
     let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
     let (mut file, mut hasher) = (File::create_new(path).map_err(unwritable)?, blake3::Hasher::new());
+    fetch([entry], host)?;
     let mut buffer = Vec::new();
     for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {
         buffer.resize((part.end - part.start) as usize, 0);

@@ -29,11 +29,21 @@ pub trait Host: Send {
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);
 
+    /// Like [`Host::cancel`], for a task that may go on later, so that its checkpoint is still wanted.
+    fn suspend(&mut self, lease: LeaseId) {
+        self.cancel(lease);
+    }
+
     /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 
     /// The share of cores in use.
     fn load_permille(&self) -> u16;
+
+    /// Returns the rate of recent large downloads, in bytes per second.
+    fn bandwidth(&self) -> Option<u32> {
+        None
+    }
 
     /// Returns how far a shard has got, or 0 if it has not started.
     fn progress_permille(&self, lease: LeaseId) -> u16;

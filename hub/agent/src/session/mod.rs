@@ -172,6 +172,7 @@ async fn open<'a, C: Connection, H: Host>(
         report_at,
         save_at: Instant::now() + SAVE_INTERVAL,
         reported: None,
+        reported_bandwidth: None,
         leaving: Leaving::No,
     })
 }
@@ -199,6 +200,7 @@ struct Session<'a, C: Connection, H> {
     save_at: Instant,
     /// The most recently reported load.
     reported: Option<u16>,
+    reported_bandwidth: Option<u32>,
     leaving: Leaving,
 }
 
@@ -309,6 +311,11 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             self.report_at = now + REPORT_INTERVAL;
             if let Some(cached) = self.agent.host.inventory() {
                 self.send_control(&AgentToHub::Cached(cached)).await?;
+            }
+            if let Some(bytes_per_s) = self.agent.host.bandwidth()
+                && self.reported_bandwidth.replace(bytes_per_s) != Some(bytes_per_s)
+            {
+                self.send_control(&AgentToHub::Bandwidth { bytes_per_s }).await?;
             }
             let load = self.agent.host.load_permille();
             let shards = self.agent.progress();
@@ -421,10 +428,13 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 self.agent.machine.handle_failure_recorded(lease);
                 Ok(())
             }
-            HubToAgent::Cancel { .. } => {
+            HubToAgent::Cancel { reason } => {
                 self.streams.remove(&lease);
                 if self.agent.machine.handle_cancel(lease) {
-                    self.agent.host.cancel(lease);
+                    match reason {
+                        CancelReason::Revoked(forge_event::RevokeReason::Unfunded) => self.agent.host.suspend(lease),
+                        _ => self.agent.host.cancel(lease),
+                    }
                 }
                 Ok(())
             }

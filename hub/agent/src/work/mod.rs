@@ -4,23 +4,25 @@ pub(crate) mod activity;
 mod host;
 mod packs;
 pub(crate) mod pool;
+mod prefetch;
 mod report;
 
-use crate::attempt::{Attempt, Placement, Shutdown};
+use crate::attempt::{Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;
 use crate::session::ShardEvent;
 use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::{AttemptStatus, EventIndex, LeaseId, Resources, ShardReportedFailed};
+use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, Resources, ShardReportedFailed};
 use forge_kernels::host::Stop;
-use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, HAND_BACK_AFTER_MS, PRESENTED_MAX};
+use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, RunQueue};
 use host::{Checkpoints, ShardHost};
 use packs::Packs;
 use pool::{Pool, ReadyShard};
+use prefetch::Prefetch;
 use report::Report;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,8 +41,10 @@ pub(crate) struct Work {
     /// The kinds that the agent's owner accepts; empty means all.
     kinds: Vec<String>,
     queue: RunQueue,
-    /// When to hand back the waiting shards that allow it, in the order of the queue.
-    hand_back_times: VecDeque<(Instant, LeaseId)>,
+    /// The waiting tasks: when each arrived, and when it is handed back.
+    waiting_tasks: BTreeMap<LeaseId, (Instant, Option<Instant>)>,
+    /// Each lasts until its shard has ended or been withdrawn.
+    prefetches: BTreeMap<LeaseId, Prefetch>,
     /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
     running: BTreeMap<LeaseId, ShardHost>,
     packs: Packs,
@@ -77,7 +81,8 @@ impl Work {
             pool,
             kinds,
             queue: RunQueue::new(capacity),
-            hand_back_times: VecDeque::new(),
+            waiting_tasks: BTreeMap::new(),
+            prefetches: BTreeMap::new(),
             running: BTreeMap::new(),
             packs: Packs::default(),
             events: VecDeque::new(),
@@ -127,20 +132,23 @@ impl Work {
         if assign.task.is_some() && self.shutdown.has_begun() {
             return Some(handed_back(SHUTTING_DOWN));
         }
-        let hand_back = assign.may_hand_back.then_some(assign.lease);
+        let (lease, now) = (assign.lease, Instant::now());
+        let is_waiting = self.queue.waiting().next().is_some() || !self.queue.free().covers(assign.resources);
+        let prefetch = Prefetch::start(&assign, is_waiting, executor.clone(), &self.blobs, &self.pool);
+        let hand_back_at = assign.hand_back_after.and_then(|time| now.checked_add(Duration::from_millis(time.0)));
+        let is_task = assign.task.is_some() || hand_back_at.is_some();
         if let Err(error) = self.queue.push(assign) {
             return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
         }
-        let time = |lease| (Instant::now() + Duration::from_millis(HAND_BACK_AFTER_MS), lease);
-        self.hand_back_times.extend(hand_back.map(time));
+        self.waiting_tasks.extend(is_task.then_some((lease, (now, hand_back_at))));
+        self.prefetches.extend(prefetch.map(|prefetch| (lease, prefetch)));
         self.start_waiting();
         None
     }
 
     /// Stops a shard, or drops it if it has not started.
     pub(crate) fn cancel(&mut self, lease: LeaseId) {
-        self.queue.withdraw(lease);
-        self.hand_back_times.retain(|(_, waiting)| *waiting != lease);
+        self.withdraw(lease);
         self.successors.remove(&lease);
         self.events.retain(|event| !matches!(event, ShardEvent::Ended(ended, _) if *ended == lease));
         if let Some(host) = self.running.get(&lease)
@@ -149,6 +157,18 @@ impl Work {
             host.cancel();
         }
         self.start_waiting();
+    }
+
+    /// Like [`Work::cancel`], but a task may still deliver a checkpoint.
+    pub(crate) fn suspend(&mut self, lease: LeaseId) {
+        self.running.get(&lease).and_then(ShardHost::attempt).into_iter().for_each(Attempt::suspend);
+        self.cancel(lease);
+    }
+
+    fn withdraw(&mut self, lease: LeaseId) {
+        self.queue.withdraw(lease);
+        self.waiting_tasks.remove(&lease);
+        self.prefetches.remove(&lease);
     }
 
     /// Takes the blob access for a shard that was assigned in an earlier session.
@@ -163,18 +183,21 @@ impl Work {
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();
         self.shutdown.begin(std::time::Instant::now(), None, false);
-        self.hand_back_times.clear();
         for lease in
             Vec::from_iter(self.queue.waiting().filter(|assign| assign.task.is_some()).map(|assign| assign.lease))
         {
-            self.queue.withdraw(lease);
+            self.withdraw(lease);
             self.events.push_back(ShardEvent::Ended(lease, handed_back(SHUTTING_DOWN)));
         }
         self.start_waiting();
     }
 
     pub(crate) fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
-        self.running.get(&lease)?.attempt()?.status()
+        let Some((arrived, _)) = self.waiting_tasks.get(&lease) else {
+            return self.running.get(&lease)?.attempt()?.status();
+        };
+        let status = AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None };
+        (arrived.elapsed() >= REPORTED_AGE_MIN).then_some(status)
     }
 
     /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
@@ -184,13 +207,14 @@ impl Work {
                 return event;
             }
             let now = Instant::now();
-            if let Some((_, lease)) = self.hand_back_times.pop_front_if(|(at, _)| *at <= now) {
+            let hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
+            if let Some((_, lease)) = hand_back.filter(|(at, _)| *at <= now) {
                 return ShardEvent::Ended(lease, self.hand_back(lease));
             }
             while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
                 self.pool.upload(job, members, self.report_sender.clone());
             }
-            let due = self.hand_back_times.front().map(|(at, _)| *at).into_iter().chain(self.packs.next_due()).min();
+            let due = hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
                 None => self.reports.recv().await,
@@ -224,6 +248,7 @@ impl Work {
     /// Frees the resources of a shard, unless that has been done already.
     fn release(&mut self, lease: LeaseId) {
         self.queue.finish(lease);
+        self.prefetches.remove(&lease);
         self.start_waiting();
         self.running_file.remove(lease);
     }
@@ -236,9 +261,10 @@ impl Work {
             _ if host.is_cancelled() || host.is_revoked() => {
                 self.count(|counts| counts.cancelled += 1);
                 let logs = result.ok().filter(|_| host.is_task()).and_then(|bytes| TaskResult::decode(&bytes));
-                self.events.extend(
-                    logs.map(|logs| ShardEvent::Salvaged(lease, logs.without_products(Outcome::Interrupted).encode())),
-                );
+                self.events.extend(logs.map(|logs| {
+                    let outcome = logs.outcome.checkpoint().map_or(Outcome::Interrupted, |_| logs.outcome.clone());
+                    ShardEvent::Salvaged(lease, logs.without_products(outcome).encode())
+                }));
                 self.successors.remove(&lease).and_then(|assign| self.start(assign))
             }
             // Whatever is stopping the agent may have killed the sandbox, or an installer.
@@ -251,10 +277,9 @@ impl Work {
     /// Gives up a shard that has not started, so that an agent with a free core can run it.
     fn hand_back(&mut self, lease: LeaseId) -> AttemptOutcome {
         tracing::debug!(%lease, "handing back a shard that has not started");
-        self.queue.withdraw(lease);
+        self.withdraw(lease);
         self.start_waiting();
-        let detail = format!("the agent had no free core within {} s", HAND_BACK_AFTER_MS / 1000);
-        handed_back(&detail)
+        handed_back("the agent had no free core in time")
     }
 
     /// Returns what a task has printed so far.
@@ -282,7 +307,7 @@ impl Work {
     /// Starts queued shards for as long as the next one fits.
     fn start_waiting(&mut self) {
         while let Some(assign) = self.queue.start_next() {
-            self.hand_back_times.pop_front_if(|(_, lease)| *lease == assign.lease);
+            let arrived = self.waiting_tasks.remove(&assign.lease).map_or_else(Instant::now, |(at, _)| at).into_std();
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign
@@ -292,7 +317,8 @@ impl Work {
             // Shards that start at the same time cannot tell which GPUs the others will free, so each frees all that it can.
             let free = self.queue.free();
             let room = if assign.resources.gpus > 0 { Resources { gpus: 0, ..free } } else { free };
-            let placement = Placement { incarnation: self.incarnation, project: assign.project, room };
+            let placement =
+                Placement { incarnation: self.incarnation, project: assign.project, room, waited: arrived.elapsed() };
             let host =
                 ShardHost::new(assign.resources, placement, blobs, checkpoints, assign.task, self.shutdown.clone());
             self.running.insert(assign.lease, host.clone());

@@ -15,6 +15,8 @@ use tokio::sync::mpsc;
 
 /// Maximum number of compute threads per process: enough for the largest agent.
 const THREADS_MAX: usize = forge_event::limits::SLOTS_MAX as usize;
+/// Maximum number of waiting shards that download at a time.
+const PREFETCH_THREADS_MAX: usize = 32;
 /// How often a delayed failure report checks for cancellation.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A failure report is delayed by at most 2 to this power, in seconds.
@@ -36,6 +38,7 @@ pub(crate) struct ReadyShard {
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     threads: Arc<Threads>,
+    prefetch_threads: Arc<Threads>,
     /// Consecutive shards that failed because the disk was full.
     disk_full_count: Arc<AtomicU32>,
 }
@@ -51,20 +54,32 @@ impl Drop for Threads {
     }
 }
 
-impl Default for Pool {
+impl Threads {
     /// Threads are spawned on demand.
+    fn new(name: &str, count_max: usize) -> Arc<Threads> {
+        let runtime = Builder::new_current_thread().thread_name(name).max_blocking_threads(count_max).build();
+        Arc::new(Threads(Some(runtime.expect("building a runtime without I/O cannot fail"))))
+    }
+
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
+        self.0.as_ref().expect("the runtime is only taken on drop").spawn_blocking(work);
+    }
+}
+
+impl Default for Pool {
     fn default() -> Pool {
-        let mut builder = Builder::new_current_thread();
-        let runtime = builder.thread_name("forge-compute").max_blocking_threads(THREADS_MAX).build();
-        let runtime = runtime.expect("building a runtime without I/O cannot fail");
-        Pool { threads: Arc::new(Threads(Some(runtime))), disk_full_count: Arc::default() }
+        Pool {
+            threads: Threads::new("forge-compute", THREADS_MAX),
+            prefetch_threads: Threads::new("forge-prefetch", PREFETCH_THREADS_MAX),
+            disk_full_count: Arc::default(),
+        }
     }
 }
 
 impl Pool {
     pub(crate) fn submit(&self, shard: ReadyShard) {
         let disk_full_count = self.disk_full_count.clone();
-        self.spawn(move || {
+        self.threads.spawn(move || {
             let started = tokio::time::Instant::now();
             if let Some(attempt) = shard.host.attempt() {
                 shard.registry.make_room_for(&shard.executor, attempt.placement().room);
@@ -79,11 +94,12 @@ impl Pool {
 
     /// Uploads a pack of one job's tasks.
     pub(crate) fn upload(&self, job: JobId, members: Vec<Member>, reports: mpsc::Sender<Report>) {
-        self.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
+        self.threads.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
     }
 
-    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
-        self.threads.0.as_ref().expect("the runtime is only taken on drop").spawn_blocking(work);
+    /// Runs a download for a waiting shard, after those of the shards ahead of it.
+    pub(crate) fn prefetch(&self, work: impl FnOnce() + Send + 'static) {
+        self.prefetch_threads.spawn(work);
     }
 }
 

@@ -279,7 +279,8 @@ mod tests {
     #[test]
     fn token_with_loopback_addresses_is_local_only() {
         let of = |addresses: &[&str]| {
-            let hub = |address: &&str| HubAddress { address: (*address).into(), public_key: [0; 32] };
+            let hub =
+                |address: &&str| HubAddress { address: (*address).into(), url: String::new(), public_key: [0; 32] };
             let hubs = addresses.iter().map(hub).collect();
             is_local_only(&Token { kind: TokenKind::Node, cluster: Digest([0; 32]), secret: Secret([0; 32]), hubs })
         };

@@ -130,9 +130,9 @@ pub enum AgentVerb {
         data: Option<PathBuf>,
         #[command(flatten)]
         lifecycle: agent::Lifecycle,
-        /// New address of a hub that has moved or was restored; `forge backup restore` prints the value
-        #[arg(long, env = "FORGE_AGENT_HUB", value_name = "HOST:PORT[/KEY]", conflicts_with = "lie")]
-        hub: Option<forge_agent::MovedHub>,
+        /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
+        #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
+        hub: Option<forge_agent::PreferredHub>,
         /// Host name to report [default: this machine's]
         #[arg(long, value_name = "NAME", value_parser = host_name)]
         hostname: Option<String>,

@@ -31,6 +31,7 @@ impl Session {
         });
         let client = Client::new(Config {
             nodes,
+            prefers_nearest: true,
             ca_pem: ca.transpose()?,
             key: context.key.clone(),
             at: global.at.clone(),

@@ -161,3 +161,37 @@ fn open_job_takes_tasks_with_their_own_files_and_resources() {
         [json!([null, null, "timeout"]), json!([1, 1, 2])]
     );
 }
+
+#[test]
+fn agent_works_through_a_tunnel_and_says_goodbye_through_it() {
+    let home = Home::new();
+    let (_hub, start_agent) = fleet(&home);
+    let url = home.json(&["context", "show"])["url"].take();
+    let agent = start_agent(&["--hub", url.as_str().expect("a URL")]);
+    home.wait_for(&["agents", "list"], "a tunnelled agent", |agents| agents["data"][0]["tunnelled"] == true);
+    // The task outlasts the time for which an unauthenticated connection stays open.
+    assert_eq!(forge(&home, "run", "sleep 11; echo $FORGE_ATTEMPT").with(0).stdout, "1\n");
+    assert_eq!(home.json(&["agents", "list"])["data"][0]["epoch"], 1);
+    assert_eq!(agent.stop_with("-TERM"), Some(0));
+    home.wait_for(&["agents", "list"], "its departure", |agents| agents["data"][0]["node"].is_null());
+}
+
+#[test]
+fn resumed_task_loses_no_output_and_gets_no_deleted_file_back() {
+    let (home, _dev) = start(&[("a", "1\n"), ("b", "2\n"), ("c", "3\n")]);
+    let options = "run --writable-input a --writable-input b --writable-input c --checkpoint ? --time-limit 1m";
+    let script = "set -- ?; cat $1; rm $1; [ $# = 1 ] || [ $FORGE_ATTEMPT = 4 ] || exit 85";
+    assert_eq!(forge(&home, options, script).with(0).stdout, "1\n2\n3\n");
+}
+
+#[test]
+fn task_that_runs_out_of_credits_resumes_from_its_checkpoint() {
+    let (home, _dev) = start(&[]);
+    let script = "cat state && exit; trap 'echo resumed > state; echo saved; exit 85' TERM; sleep 60 & wait";
+    let id = submit(&home, "--checkpoint state --allow-wait --max-credits 0.05", script);
+    home.wait_for(&["job", "result", &id], "the stopped attempt's logs", |tasks| {
+        tasks["data"][0]["earlier_attempts"][0]["has_logs"] == true
+    });
+    home.json(&["job", "set", &id, "--max-credits", "10"]);
+    await_log(&home, &id, "resumed");
+}

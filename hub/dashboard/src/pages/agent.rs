@@ -156,7 +156,7 @@ fn machine(agent: &Agent) -> Markup {
         .add("Commands", agent.accepted_commands())
         .add_if_some("Load", agent.load())
         .add_if_some("Node", agent.node.as_ref())
-        .add_if_some("RTT", agent.rtt())
+        .add_if_some("Link", agent.link())
         .section("machine", "Machine")
 }
 

@@ -35,7 +35,7 @@ const COLUMNS: [(&str, &str); 13] = [
     ("Accepted", "num hide-md"),
     ("Slowdown", "num hide-md"),
     ("Failure rate", "num hide-md"),
-    ("RTT", "num hide-md"),
+    ("Link", "num hide-md"),
 ];
 
 #[derive(Deserialize, Default)]
@@ -252,7 +252,7 @@ fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>)
             td class="num hide-md" { (grouped(agent.accepted)) }
             td class="num hide-md" { (slowdown(agent)) }
             td class="num hide-md" { (failure_rate(agent)) }
-            td class="num hide-md" { (agent.rtt().unwrap_or_else(|| MISSING.into())) }
+            td class="num hide-md" { (agent.link().unwrap_or_else(|| MISSING.into())) }
         }
     }
 }

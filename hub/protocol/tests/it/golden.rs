@@ -10,7 +10,7 @@ fn lease() -> LeaseId {
 }
 
 fn hubs() -> Vec<HubAddress> {
-    vec![HubAddress { address: "127.0.0.1:7401".into(), public_key: [0xab; 32] }]
+    vec![HubAddress { address: "127.0.0.1:7401".into(), url: "https://127.0.0.1:7400".into(), public_key: [0xab; 32] }]
 }
 
 fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
@@ -57,6 +57,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ),
         ("salvaged", AgentToHub::Salvaged { lease: lease(), bytes: vec![1, 2, 3] }),
         ("draining", AgentToHub::Draining),
+        ("bandwidth", AgentToHub::Bandwidth { bytes_per_s: 1_250_000 }),
         ("leaving", AgentToHub::Leaving),
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
@@ -104,7 +105,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         project: ProjectId(3),
         kind: "null".into(),
         adapter_version: 1,
-        may_hand_back: true,
+        hand_back_after: Some(DurationMs(2000)),
         payload: vec![1, 2],
         blobs: Some(BlobAccess {
             bases: vec!["https://10.0.0.1:7400".into()],

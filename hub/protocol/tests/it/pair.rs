@@ -232,7 +232,7 @@ impl Rig {
             match action {
                 Action::Open(lease) => {
                     let assign = Assign {
-                        may_hand_back: false,
+                        hand_back_after: None,
                         project: ProjectId(1),
                         lease,
                         kind: "null".into(),

@@ -122,14 +122,17 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Creates a token that carries the addresses of the cluster's nodes. Returns it with its expiry time.
 pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timestamp) {
-    let address = |addresses: &Addresses| match kind {
-        TokenKind::Agent => addresses.agents.clone(),
-        TokenKind::Node => addresses.peers.clone(),
-    };
     let (hubs, at) = hub.read(|world| {
-        let hubs = world.cluster.members();
-        let hubs = hubs.map(|(_, n)| HubAddress { address: address(&n.addresses), public_key: n.public_key });
-        (hubs.filter(|hub| !hub.address.is_empty()).take(HUB_ADDRESSES_MAX).collect(), world.at)
+        let members = world.cluster.members().map(|(_, node)| node).filter(|node| !node.addresses.peers.is_empty());
+        let peers = members.map(|node| HubAddress {
+            address: node.addresses.peers.clone(),
+            url: String::new(),
+            public_key: node.public_key,
+        });
+        match kind {
+            TokenKind::Agent => (crate::dispatcher::hubs(world), world.at),
+            TokenKind::Node => (peers.take(HUB_ADDRESSES_MAX).collect(), world.at),
+        }
     });
     let token = Token { kind, cluster: hub.cluster(), secret: Secret(hub.clock().random()), hubs };
     (token, at.max(hub.clock().now()).after(ttl))

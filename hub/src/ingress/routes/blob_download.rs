@@ -3,9 +3,10 @@
 use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiResult};
+use crate::storage::blobs::BlobStore;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_api::{Code, Problem, file};
@@ -19,8 +20,6 @@ use std::time::Duration;
 /// RFC 9530 digests of the response body and of the whole blob.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
 pub const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
-/// Set to `1` by clients that accept a redirect to the object store.
-const DIRECT: HeaderName = HeaderName::from_static("forge-direct");
 /// Lifetime of a redirect URL. Kept short because it outlives a revoked API key or an ended lease.
 const DIRECT_TTL: Duration = Duration::from_secs(60);
 
@@ -41,7 +40,8 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         if request.method != Method::HEAD {
             return Err(Problem::not_found(format!("blob {digest}")).into());
         }
-        let uploaded = request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.owner(), &digest));
+        let uploaded =
+            request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.partial(digest, None).owner(), &digest));
         let mut missing = response::with_type(StatusCode::NOT_FOUND, "application/octet-stream", Body::empty());
         missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
         return Ok(missing);
@@ -66,9 +66,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     }
     // The store's URL is valid for the whole blob. The client sends its `Range` header again.
     if bound.is_none()
-        && request.method == Method::GET
-        && request.headers.get(&DIRECT).is_some_and(|value| value == "1")
-        && let Some(redirect) = redirect_to_store(&request, &digest).await
+        && let Some(redirect) = redirect_to_store(&request.blobs, &request.method, &request.headers, &digest).await
     {
         return Ok(redirect);
     }
@@ -140,8 +138,15 @@ pub fn digest_field(digest: &Digest) -> String {
 }
 
 /// Returns a redirect to the blob in the object store, or `None` if the node has to serve the blob itself.
-async fn redirect_to_store(request: &BlobRequest, digest: &Digest) -> Option<Response> {
-    let bucket = request.blobs.bucket()?;
+pub async fn redirect_to_store(
+    blobs: &BlobStore,
+    method: &Method,
+    headers: &HeaderMap,
+    digest: &Digest,
+) -> Option<Response> {
+    let is_accepted =
+        method == Method::GET && headers.get(forge_api::blob::DIRECT_HEADER).is_some_and(|value| value == "1");
+    let bucket = blobs.bucket().filter(|_| is_accepted)?;
     let url = match bucket.signed_url(digest, DIRECT_TTL).await {
         Ok(url) => url,
         Err(error) => {

@@ -7,7 +7,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
 use crate::ingress::view::retired_problem;
-use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, StoreError};
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Partial, StoreError};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
@@ -53,7 +53,13 @@ impl FromRequestParts<RestState> for BlobRequest {
         };
         // Only a valid signature gets a barrier. A lagging node may have missed a revocation, a deletion or a lease.
         let grant = verify()?;
-        hub.barrier().await?;
+        // A barrier takes round trips between regions, and every task moves files. For a lease that this node knows, the
+        // barrier that it passes twice a second has to do.
+        let is_known =
+            matches!(grant.holder, Holder::Agent { agent, lease } if hub.read(|w| w.has_blob_access(agent, lease)));
+        if !is_known || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
+            hub.barrier().await?;
+        }
         let origin = match grant.holder {
             Holder::Client { key, .. } => verify().map(|_| by_key(key))?,
             Holder::Agent { .. } => None,
@@ -112,12 +118,9 @@ impl BlobRequest {
         }))
     }
 
-    /// The namespace of the caller's partial uploads. Each attempt has its own, so that agents cannot detect each other.
-    pub fn owner(&self) -> String {
-        match self.lease() {
-            Some((_, lease)) => format!("{}-{lease}", self.project),
-            None => self.project.to_string(),
-        }
+    /// Names the caller's upload of a blob, or of one of its parts.
+    pub fn partial(&self, digest: Digest, part: Option<u64>) -> Partial {
+        Partial { project: self.project, uploader: self.lease(), digest, part }
     }
 }
 

@@ -4,15 +4,14 @@ use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::{
-    self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Reservation, UploadError, Writer,
+    self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Partial, Reservation, UploadError, Writer,
 };
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderName, StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use forge_api::blob::IMPLICIT_HEADER;
-use forge_api::blob::StoredBlob;
+use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, StoredBlob};
 use forge_api::{Code, Problem, file};
 use forge_event::*;
 use forge_projections::tenants::Project;
@@ -30,11 +29,17 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Use `Upload-Offset` to resume an interrupted upload. `Content-Disposition` and `Content-Type` set the file's name and
 /// media type. The body is not read if the project already has the blob, but its retention period starts again.
+///
+/// To use several connections, send up to 8 consecutive parts to one node with `Forge-Part`, and then an empty request
+/// with `Forge-Join`. Each part has its own `Upload-Offset`.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
+        ("Forge-Part" = Option<u64>, Header, description = "The number of this part, from 0"),
+        ("Forge-Join" = Option<u64>, Header, description = "The number of parts that make up the blob"),
         ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
+    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob),
+        (status = 204, description = "The part has been received")),
     security(("key" = ["blobs"])))]
 pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
     let digest = digest_in(&digest)?;
@@ -60,12 +65,30 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
             Err(error) => return Err(blob_error(error)),
         }
     }
+    let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
+    let (partial, mut body) = (request.partial(digest, part), body);
+    if let Some(count) = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)? {
+        let parts = (0..count).map(|part| request.partial(digest, Some(part)));
+        body = Body::from_stream(request.blobs.take_parts(parts).map_err(blob_error)?);
+    }
     // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
-    let at = dir.uploaded(&request.owner(), &digest);
-    if from != 0 && from != at && !dir.is_busy(&request.owner(), &digest) {
+    let at = dir.uploaded(&partial.owner(), &digest);
+    if from != 0 && from != at && !dir.is_busy(&partial.owner(), &digest) {
+        // Whoever only asks for the offset also learns whether the blob would fit.
+        if byte_count(&request, header::CONTENT_LENGTH)? == Some(0) {
+            Upload::admit(request, Some(digest), partial, from)?;
+        }
         return Err(offset_mismatch(at));
     }
-    Upload::admit(request, Some(digest), from)?.run(body).await
+    Upload::admit(request, Some(digest), partial, from)?.run(body).await
+}
+
+fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
+    let Some(value) = request.headers.get(name) else { return Ok(None) };
+    let number = value.to_str().ok().and_then(|text| text.parse().ok()).filter(|number| range.contains(number));
+    number.map(Some).ok_or_else(|| {
+        Problem::bad_parameter(name, format!("expected a number from {} to {}", range.start, range.end - 1))
+    })
 }
 
 /// Uploads a blob and returns its digest.
@@ -78,7 +101,8 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
-    Upload::admit(request, None, 0)?.run(body).await
+    let partial = request.partial(Digest(request.hub.clock().random()), None);
+    Upload::admit(request, None, partial, 0)?.run(body).await
 }
 
 /// Returns the fact that records an upload. Only clients name files.
@@ -111,29 +135,23 @@ struct Upload {
     dir: Arc<BlobDir>,
     /// The digest that the uploader announced.
     expected: Option<Digest>,
-    /// Names the partial file: `expected`, or a random digest.
-    part: Digest,
+    partial: Partial,
     from: u64,
     reservation: Reservation,
 }
 
 impl Upload {
     /// Checks the declared size against the limits and reserves quota for it.
-    fn admit(request: BlobRequest, expected: Option<Digest>, from: u64) -> Result<Upload, ApiError> {
+    fn admit(request: BlobRequest, expected: Option<Digest>, partial: Partial, from: u64) -> Result<Upload, ApiError> {
         let dir = request.blobs.dir().map_err(blob_error)?.clone();
         let declared = byte_count(&request, header::CONTENT_LENGTH)?.map(|length| length.saturating_add(from));
         if let Some(signed) = signed_length(&request).filter(|signed| declared.is_some_and(|bytes| bytes != *signed)) {
             return Err(length_mismatch(signed));
         }
         check_upload_count(&request, &dir)?;
-        let part = expected.unwrap_or_else(|| Digest(request.hub.clock().random()));
-        let writer = match request.lease() {
-            Some((agent, lease)) => Writer::Agent { agent, lease, digest: part },
-            None => Writer::Client { digest: part },
-        };
-        let mut reservation = request.blobs.reserve(request.project, writer);
+        let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
         allow(&request, &mut reservation, declared.unwrap_or(from))?;
-        Ok(Upload { request, dir, expected, part, from, reservation })
+        Ok(Upload { request, dir, expected, partial, from, reservation })
     }
 
     /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
@@ -146,7 +164,9 @@ impl Upload {
     }
 
     async fn store(mut self, body: Body, abandoned: CancellationToken) -> ApiResult {
-        let (digest, bytes) = self.receive(body, abandoned).await?;
+        let Some((digest, bytes)) = self.receive(body, abandoned).await? else {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        };
         let Upload { request, expected, .. } = &self;
         let is_known =
             expected.is_none() && request.hub.read(|w| w.tenants.blobs().visible(request.project, &digest).is_some());
@@ -154,10 +174,10 @@ impl Upload {
         Ok(stored(request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
     }
 
-    /// Writes the body to the blob directory, and returns the blob's digest and size.
-    async fn receive(&mut self, body: Body, abandoned: CancellationToken) -> Result<(Digest, u64), ApiError> {
-        let Upload { request, dir, expected, part, from, reservation } = self;
-        let (owner, mut length, mut denied) = (request.owner(), *from, None);
+    /// Writes the body to the blob directory, and returns the blob's digest and size unless this is only a part.
+    async fn receive(&mut self, body: Body, abandoned: CancellationToken) -> Result<Option<(Digest, u64)>, ApiError> {
+        let Upload { request, dir, expected, partial, from, reservation } = self;
+        let (owner, name, mut length, mut denied) = (partial.owner(), &partial.digest, *from, None);
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
             length += chunk.len() as u64;
@@ -165,26 +185,26 @@ impl Upload {
             if denied.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
         });
         let received = match *expected {
-            Some(digest) => blobs::receive(dir, &owner, digest, *from, parts).await.map(|bytes| (digest, bytes)),
-            None => blobs::receive_unnamed(dir, &owner, *part, parts).await,
+            Some(digest) if partial.part.is_some() => {
+                blobs::receive_part(dir, &owner, digest, *from, parts).await.map(|()| None)
+            }
+            Some(digest) => blobs::receive(dir, &owner, digest, *from, parts).await.map(|bytes| Some((digest, bytes))),
+            None => blobs::receive_unnamed(dir, &owner, *name, parts).await.map(Some),
         };
         let error = match received {
             Ok(blob) => return Ok(blob),
             Err(error) => error,
         };
-        let is_resumable = expected.is_some() && request.lease().is_none() && denied.is_none();
+        let is_resumable = expected.is_some() && denied.is_none();
         if !is_resumable {
-            dir.discard_upload(&owner, part).map_err(|error| blob_error(error.into()))?;
+            dir.discard_upload(&owner, name).map_err(|error| blob_error(error.into()))?;
         }
         let (code, detail) = match error {
             _ if let Some(denied) = denied => return Err(denied),
-            UploadError::Cut if is_resumable => {
-                let at = dir.uploaded(&owner, part);
-                (Code::InvalidRequest, format!("the upload was interrupted; resume with Upload-Offset: {at}"))
-            }
+            UploadError::Cut if is_resumable => return Err(offset_mismatch(dir.uploaded(&owner, name))),
             UploadError::Cut => (Code::InvalidRequest, "the upload was interrupted; nothing was stored".into()),
             UploadError::Mismatch { found } => {
-                (Code::DigestMismatch, format!("checksum mismatch: expected {part}, got {found}; nothing was stored"))
+                (Code::DigestMismatch, format!("checksum mismatch: expected {name}, got {found}; nothing was stored"))
             }
             UploadError::Busy => (Code::RateLimited, "another upload of this blob is in progress; try again".into()),
             UploadError::Offset { at } => return Err(offset_mismatch(at)),

@@ -1,12 +1,38 @@
 //! Accounts for the bytes on this node's disk that the log does not know yet: blobs being written, and interrupted
 //! uploads. Pure.
 
-use forge_event::{Digest, LeaseId, ProjectId};
+use forge_event::{AgentId, Digest, LeaseId, ProjectId};
 use forge_projections::adapter::UploadLimit;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Maximum number of interrupted uploads that are kept for one project.
-const INTERRUPTED_MAX: usize = 64;
+/// Maximum number of interrupted uploads that are kept for one project. A part counts as one until it is joined.
+const INTERRUPTED_MAX: usize = 1024;
+
+/// Names an upload that is not a blob yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Partial {
+    pub project: ProjectId,
+    /// Each attempt has its own uploads, so that agents cannot detect each other.
+    pub uploader: Option<(AgentId, LeaseId)>,
+    /// Random if the blob's digest is not known yet.
+    pub digest: Digest,
+    pub part: Option<u64>,
+}
+
+impl Partial {
+    /// Returns its namespace in the blob directory.
+    pub fn owner(&self) -> String {
+        let uploader = self.uploader.map(|(agent, lease)| format!("-{agent}-{lease}")).unwrap_or_default();
+        format!("{}{uploader}{}", self.project, self.part.map(|part| format!("-{part}")).unwrap_or_default())
+    }
+
+    /// The inverse of [`Partial::owner`].
+    pub(super) fn parse(owner: &str, digest: Digest) -> Option<Partial> {
+        let fields = Vec::from_iter(owner.split('-'));
+        let uploader = fields.get(1..3).and_then(|pair| pair[0].parse().ok().zip(pair[1].parse().ok()));
+        Some(Partial { project: fields[0].parse().ok()?, uploader, digest, part: fields.last()?.parse().ok() })
+    }
+}
 
 /// What a write counts against.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,8 +55,8 @@ pub struct Claims {
     write_count: u64,
     /// Keyed by account and write.
     active: BTreeMap<(Account, u64), UploadLimit>,
-    /// The digests and sizes of each project's interrupted uploads, oldest first.
-    interrupted: BTreeMap<ProjectId, VecDeque<(Digest, u64)>>,
+    /// The names and sizes of each project's interrupted uploads, oldest first.
+    interrupted: BTreeMap<ProjectId, VecDeque<(Partial, u64)>>,
 }
 
 impl Claims {
@@ -66,22 +92,28 @@ impl Claims {
     }
 
     /// Sets the size of an interrupted upload. With 0 it is forgotten, because it has been resumed or completed.
-    pub fn set_interrupted(&mut self, project: ProjectId, digest: Digest, bytes: u64) {
-        let uploads = self.interrupted.entry(project).or_default();
-        uploads.retain(|(known, _)| *known != digest);
-        uploads.extend((bytes > 0).then_some((digest, bytes)));
+    pub fn set_interrupted(&mut self, upload: Partial, bytes: u64) {
+        let uploads = self.interrupted.entry(upload.project).or_default();
+        uploads.retain(|(known, _)| *known != upload);
+        uploads.extend((bytes > 0).then_some((upload, bytes)));
     }
 
-    /// Forgets a project's oldest interrupted uploads until the rest fit into `bytes_max`, and returns them for deletion.
-    pub fn evict(&mut self, project: ProjectId, bytes_max: u64) -> Vec<Digest> {
+    pub fn interrupted(&self) -> impl Iterator<Item = Partial> {
+        self.interrupted.values().flatten().map(|(upload, _)| *upload)
+    }
+
+    /// Forgets the oldest of a project's interrupted uploads that are `selected` until the rest of those fit into
+    /// `bytes_max`, and returns them for deletion.
+    pub fn evict(&mut self, project: ProjectId, bytes_max: u64, selected: impl Fn(&Partial) -> bool) -> Vec<Partial> {
         let Some(uploads) = self.interrupted.get_mut(&project) else { return Vec::new() };
-        let mut total: u64 = uploads.iter().map(|(_, bytes)| bytes).sum();
+        let mut total: u64 = uploads.iter().filter(|(upload, _)| selected(upload)).map(|(_, bytes)| bytes).sum();
         let mut evicted = Vec::new();
         while (total > bytes_max || uploads.len() > INTERRUPTED_MAX)
-            && let Some((digest, bytes)) = uploads.pop_front()
+            && let Some(at) = uploads.iter().position(|(upload, _)| selected(upload))
+            && let Some((upload, bytes)) = uploads.remove(at)
         {
             total -= bytes;
-            evicted.push(digest);
+            evicted.push(upload);
         }
         evicted
     }
@@ -113,10 +145,22 @@ mod tests {
     #[test]
     fn oldest_interrupted_uploads_are_evicted() {
         let mut claims = Claims::default();
-        let digest = |number: usize| Digest([number as u8; 32]);
-        (0..INTERRUPTED_MAX + 2).for_each(|number| claims.set_interrupted(PROJECT, digest(number), 10));
-        claims.set_interrupted(PROJECT, digest(0), 0);
-        assert_eq!(claims.evict(PROJECT, u64::MAX), [digest(1)]);
-        assert_eq!(claims.evict(PROJECT, 10 * INTERRUPTED_MAX as u64 - 11), [digest(2), digest(3)]);
+        let upload = |number| Partial { project: PROJECT, uploader: None, digest: Digest([1; 32]), part: Some(number) };
+        (0..INTERRUPTED_MAX as u64 + 2).for_each(|number| claims.set_interrupted(upload(number), 10));
+        claims.set_interrupted(upload(0), 0);
+        assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [upload(1)]);
+        assert_eq!(claims.evict(PROJECT, 10 * INTERRUPTED_MAX as u64 - 11, |_| true), [upload(2), upload(3)]);
+        assert_eq!(claims.evict(PROJECT, 10, |found| matches!(found.part, Some(7 | 9))), [upload(7)]);
+    }
+
+    #[test]
+    fn uploads_are_recognised_after_a_restart() {
+        let lease = LeaseId { job: forge_event::JobId(7), shard: 3, attempt: 1 };
+        for uploader in [None, Some((AgentId(9), lease))] {
+            for part in [None, Some(5)] {
+                let upload = Partial { project: PROJECT, uploader, digest: Digest([1; 32]), part };
+                assert_eq!(Partial::parse(&upload.owner(), upload.digest), Some(upload));
+            }
+        }
     }
 }

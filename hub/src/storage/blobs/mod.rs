@@ -27,11 +27,12 @@ mod view;
 
 pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
 pub use catalog::{Owner, visit_all};
+pub use claims::Partial;
 pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
 pub use scrub::run as scrub;
-pub use transfer::{receive, receive_unnamed};
+pub use transfer::{receive, receive_part, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
 pub use view::{UNREADABLE, View};
 

@@ -4,21 +4,19 @@
 //! into what the recorded blobs leave of its quota. Nodes do not know each other's reservations, so the leader checks
 //! the limits again when it records the blob.
 
-use super::claims::{Account, Claims, Denied};
-use super::{BlobDir, BlobStore, LEASE_ENDED};
-use forge_event::{AgentId, Digest, LeaseId, ProjectId};
+use super::claims::{Account, Claims, Denied, Partial};
+use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Parts, transfer};
+use forge_event::{LeaseId, ProjectId};
 use forge_projections::adapter::UploadLimit;
 use std::sync::{MutexGuard, PoisonError};
 
-/// Who writes a blob. `digest` names the partial file; it is random if the blob's digest is not known yet.
+/// Who writes a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Writer {
     /// Planning or reduction.
     Hub,
-    /// An upload that may be resumed if it is interrupted.
-    Client { digest: Digest },
-    /// An upload that also counts against the limit of its attempt.
-    Agent { agent: AgentId, lease: LeaseId, digest: Digest },
+    /// An upload, which may be resumed if it is interrupted. An agent's also counts against the limit of its attempt.
+    Upload(Partial),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,8 +53,8 @@ pub struct Reservation {
 pub(super) fn left_on_disk(dir: &BlobDir) -> Claims {
     let mut claims = Claims::default();
     for (owner, digest, bytes) in dir.partial_uploads() {
-        if let Ok(project) = owner.parse() {
-            claims.set_interrupted(project, digest, bytes);
+        if let Some(upload) = Partial::parse(&owner, digest) {
+            claims.set_interrupted(upload, bytes);
         }
     }
     claims
@@ -67,13 +65,15 @@ impl BlobStore {
     pub fn reserve(&self, project: ProjectId, writer: Writer) -> Reservation {
         let recorded_bytes = match writer {
             Writer::Hub => None,
-            Writer::Client { digest } | Writer::Agent { digest, .. } => {
+            // Otherwise every part could have the size of the blob for free.
+            Writer::Upload(Partial { part: Some(_), .. }) => None,
+            Writer::Upload(Partial { digest, .. }) => {
                 self.hub.read(|w| w.tenants.blobs().get(project, &digest).map(|blob| blob.bytes))
             }
         };
         let mut claims = self.claims();
-        if let Writer::Client { digest } = writer {
-            claims.set_interrupted(project, digest, 0);
+        if let Writer::Upload(upload) = writer {
+            claims.set_interrupted(upload, 0);
         }
         let write = claims.next_write();
         Reservation { store: self.clone(), project, writer, write, recorded_bytes, reserved_bytes: None }
@@ -83,10 +83,31 @@ impl BlobStore {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn delete_interrupted(&self, project: ProjectId, digests: &[Digest]) {
+    /// Returns the contents of the parts that exist, one after another, and deletes them.
+    ///
+    /// # Errors
+    /// If one cannot be opened.
+    pub fn take_parts(&self, parts: impl Iterator<Item = Partial>) -> Result<Parts, BlobError> {
+        let (dir, parts) = (self.dir()?, Vec::from_iter(parts));
+        let files = parts.iter().filter_map(|part| dir.open_upload(&part.owner(), &part.digest).transpose());
+        let files = files.collect::<Result<_, _>>()?;
+        self.delete_interrupted(&parts);
+        Ok(transfer::concatenate(files))
+    }
+
+    /// Deletes the interrupted uploads of attempts that have ended.
+    pub(super) fn delete_abandoned_uploads(&self) {
+        let mut uploads = Vec::from_iter(self.claims().interrupted());
+        let has_ended = |(agent, lease)| self.hub.read(|world| world.upload_grant(agent, lease).is_none());
+        uploads.retain(|upload| upload.uploader.is_some_and(has_ended));
+        self.delete_interrupted(&uploads);
+    }
+
+    fn delete_interrupted(&self, uploads: &[Partial]) {
         let Some(dir) = &self.dir else { return };
-        for digest in digests {
-            if let Err(error) = dir.discard_upload(&project.to_string(), digest) {
+        for upload @ Partial { digest, .. } in uploads {
+            self.claims().set_interrupted(*upload, 0);
+            if let Err(error) = dir.discard_upload(&upload.owner(), digest) {
                 tracing::warn!(%error, %digest, "failed to delete an interrupted upload");
             }
         }
@@ -106,22 +127,27 @@ impl Reservation {
         let error = |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
         // The state is read under the lock. Otherwise another blob could be recorded and released unnoticed.
         let mut claims = self.store.claims();
-        if let Writer::Agent { agent, lease, digest } = self.writer {
+        let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
+        let (new, mut attempt) = (UploadLimit { blobs: (!is_part).into(), bytes }, None);
+        if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
             let room = hub.read(|w| w.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
-            let claimed = claims.claim(Account::Attempt(lease), self.write, UploadLimit::one_blob(bytes), room);
-            claimed.map_err(|denied| error(denied, LimitError::Attempt { lease, bytes, room }))?;
+            let claimed = claims.claim(Account::Attempt(lease), self.write, new, room);
+            let free_bytes = claimed.map_err(|denied| error(denied, LimitError::Attempt { lease, bytes, room }))?;
+            attempt = Some((uploader, free_bytes));
         }
         let room = hub.read(|w| w.tenants.blob_quota_left(project));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
-            None => UploadLimit::one_blob(bytes),
+            None => new,
         };
         let claimed = claims.claim(Account::Project(project), self.write, wanted, room);
         let free_bytes = claimed.map_err(|denied| error(denied, LimitError::Quota { project, bytes, room }))?;
-        let evicted = claims.evict(project, free_bytes);
+        let own = attempt
+            .map(|(uploader, free_bytes)| claims.evict(project, free_bytes, |upload| upload.uploader == uploader));
+        let evicted = [own.unwrap_or_default(), claims.evict(project, free_bytes, |_| true)].concat();
         drop(claims);
-        self.store.delete_interrupted(project, &evicted);
+        self.store.delete_interrupted(&evicted);
         self.reserved_bytes = Some(bytes);
         Ok(())
     }
@@ -130,16 +156,16 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let left_behind = match (self.writer, &self.store.dir) {
-            (Writer::Client { digest }, Some(dir)) => Some((digest, dir.uploaded(&self.project.to_string(), &digest))),
+            (Writer::Upload(upload), Some(dir)) => Some((upload, dir.uploaded(&upload.owner(), &upload.digest))),
             _ => None,
         };
         let mut claims = self.store.claims();
         claims.release(Account::Project(self.project), self.write);
-        if let Writer::Agent { lease, .. } = self.writer {
+        if let Writer::Upload(Partial { uploader: Some((_, lease)), .. }) = self.writer {
             claims.release(Account::Attempt(lease), self.write);
         }
-        if let Some((digest, bytes)) = left_behind {
-            claims.set_interrupted(self.project, digest, bytes);
+        if let Some((upload, bytes)) = left_behind {
+            claims.set_interrupted(upload, bytes);
         }
     }
 }

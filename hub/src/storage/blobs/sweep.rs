@@ -27,7 +27,7 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(3600);
 /// Sweeps until it is dropped.
 pub(super) async fn run(store: &BlobStore) {
     let Ok(dir) = store.dir() else { return };
-    futures::join!(sweep_disk(&store.hub, dir), sweep_bucket(store, dir));
+    futures::join!(sweep_disk(store, dir), sweep_bucket(store, dir));
 }
 
 /// Errs on the side of `true`.
@@ -46,11 +46,12 @@ fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<D
     Ok(if hub.retired().is_damaged() { BTreeSet::new() } else { candidates })
 }
 
-async fn sweep_disk(hub: &Hub, dir: &Arc<BlobDir>) {
+async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
-        match remove_files(hub, dir).await {
+        store.delete_abandoned_uploads();
+        match remove_files(&store.hub, dir).await {
             Ok(listing) => pause = PAUSE_MIN.max(listing * PAUSE_FACTOR),
             Err(error) => warn!(%error, "failed to delete unreferenced blobs"),
         }

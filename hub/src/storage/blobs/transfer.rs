@@ -59,6 +59,26 @@ pub async fn receive(
     write(dir, owner, digest, from, parts, |upload| upload.finish()).await
 }
 
+/// Like [`receive`], for a part of a blob, which stays a partial upload.
+///
+/// # Errors
+/// Any error from `parts` or [`BlobDir::upload`].
+pub async fn receive_part(
+    dir: &Arc<BlobDir>,
+    owner: &str,
+    digest: Digest,
+    from: u64,
+    parts: impl Stream<Item = Result<Bytes, UploadError>>,
+) -> Result<(), UploadError> {
+    write(dir, owner, digest, from, parts, |_| Ok(())).await
+}
+
+/// Streams files one after another, and closes each at its end.
+pub(super) fn concatenate(files: Vec<std::fs::File>) -> super::Parts {
+    let read = |file| tokio_util::io::ReaderStream::with_capacity(tokio::fs::File::from_std(file), BATCH_BYTES);
+    futures::stream::iter(files).flat_map(read).boxed()
+}
+
 /// Receives a blob of unknown digest and returns its digest and size. `name` is any unused digest, which names the
 /// temporary file.
 ///

@@ -143,7 +143,20 @@ pub fn events() -> Vec<Event> {
         AgentUndrained { agent }.into(),
         AgentLost { agent, epoch: 4, reason: LostReason::Protocol }.into(),
         AgentForgotten { agent }.into(),
-        AgentsObserved { node, agents: vec![Observation { agent, latency_us: 81_000, load_permille: 250 }] }.into(),
+        AgentsObserved {
+            node,
+            agents: vec![Observation {
+                agent,
+                link: AgentLink {
+                    latency_us: 81_000,
+                    quorum_us: 120_000,
+                    download_bytes_per_s: 1_250_000,
+                    is_tunnelled: true,
+                },
+                load_permille: 250,
+            }],
+        }
+        .into(),
         submitted().into(),
         JobCancelRequested { job, reason: Some("no longer needed".into()) }.into(),
         StagePlanned {

@@ -17,7 +17,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Column, SpecFault, TaskNeeds};
+use forge_projections::adapter::{Blobs, Column, Inputs, SpecFault, TaskNeeds};
 
 /// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
 const ROWS_PER_POLL: u64 = 4096;
@@ -147,7 +147,12 @@ pub(super) fn check(
     if spec.argv.first().is_none_or(String::is_empty) {
         faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
     }
-    (0..spec.file_parameters.len()).for_each(|at| checker.check_file_parameter(at, files, &mut faults));
+    let own = (0..spec.file_parameters.len()).filter_map(|at| checker.check_file_parameter(at, files, &mut faults));
+    let shared = files.iter().filter(|file| file.is_shared).filter_map(|file| match file.entry.kind {
+        super::EntryKind::File { digest, stored, .. } => Some((digest, stored.bytes)),
+        _ => None,
+    });
+    let inputs = Inputs::new(shared, own.collect());
     let is_distinct = (0..spec.all_outputs().count() + spec.checkpoint.len())
         .map(|at| checker.check_output(at, &mut faults) == Some(true))
         .collect();
@@ -162,7 +167,7 @@ pub(super) fn check(
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
     let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
-    let needs = checker.needs(&mut faults);
+    let needs = TaskNeeds { inputs, ..checker.needs(&mut faults) };
     faults.finish(Some(Layout { needs, parameters: parameters.collect(), extents: extents.collect(), is_distinct }))
 }
 
@@ -210,6 +215,7 @@ impl Checker<'_> {
             cores: column(&self.spec.cpus_from, &needs::CORES),
             memory_mib: column(&self.spec.memory_from, &needs::MEMORY),
             time_limit_s: column(&self.spec.time_limit_from, &needs::TIME_LIMIT),
+            inputs: Inputs::default(),
         };
         if crate::encoding::encode(&needs).len() > NEEDS_BYTES_MAX {
             faults.add(
@@ -243,31 +249,39 @@ impl Checker<'_> {
         Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
     }
 
-    /// Checks that every value of a file parameter is an input.
-    fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) {
+    /// Checks that every value of a file parameter is an input, and returns their sizes in KiB.
+    fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
         let (name, pointer) = (&self.spec.file_parameters[at], format!("/spec/file_parameters/{at}"));
-        let Some(parameter) = self.parameter(name, &pointer, faults) else { return };
-        for dimension in self.grid.dimensions.iter().filter(|dimension| dimension.parameters.contains(&parameter)) {
-            for row in 0..dimension.rows {
-                if self.poll(row, faults).is_none() {
-                    return;
-                }
-                let value = &dimension.row(row)[parameter - dimension.parameters.start];
-                if manifest::named(files, value).is_empty() {
-                    let detail = format!(
-                        "{}: `{name}` is {:?}, which is not among the inputs",
-                        dimension.place(row),
-                        excerpt(value)
-                    );
-                    return faults.add(
-                        pointer,
-                        "input-missing",
-                        detail,
-                        "add the file or folder to the inputs, or correct the value",
-                    );
-                }
-            }
+        let parameter = self.parameter(name, &pointer, faults)?;
+        let mut dimensions = self.grid.dimensions.iter();
+        let dimension = dimensions.find(|dimension| dimension.parameters.contains(&parameter))?;
+        let (mut kib, mut sizes) = (Vec::new(), alloc::collections::BTreeMap::new());
+        for row in 0..dimension.rows {
+            self.poll(row, faults)?;
+            let value = &dimension.row(row)[parameter - dimension.parameters.start];
+            let named @ [first, ..] = manifest::named(files, value) else {
+                let detail = format!(
+                    "{}: `{name}` is {:?}, which is not among the inputs",
+                    dimension.place(row),
+                    excerpt(value)
+                );
+                faults.add(
+                    pointer,
+                    "input-missing",
+                    detail,
+                    "add the file or folder to the inputs, or correct the value",
+                );
+                return None;
+            };
+            let own = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
+            // Many rows may name the same large folder.
+            let bytes = *sizes.entry((first.path(), named.len())).or_insert_with(|| own.fold(0, u64::saturating_add));
+            kib.push(u32::try_from(bytes >> 10).unwrap_or(u32::MAX));
         }
+        let group = kib.len().div_ceil(needs::SIZES_MAX.div_ceil(self.spec.file_parameters.len()));
+        let mean = |rows: &[u32]| (rows.iter().map(|kib| u64::from(*kib)).sum::<u64>() / rows.len() as u64) as u32;
+        let rows = kib.chunks(group).flat_map(|rows| core::iter::repeat_n(mean(rows), rows.len()));
+        Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
     }
 
     fn first_task(&self) -> Values {

@@ -80,7 +80,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -7,6 +7,8 @@ use forge_event::limits::SLOTS_MAX;
 
 /// Maximum encoded size of these columns, which are part of an event.
 pub(super) const NEEDS_BYTES_MAX: usize = 40 << 10;
+/// Maximum number of input sizes in that event. Beyond it, neighbouring rows get their mean.
+pub(super) const SIZES_MAX: usize = 1024;
 
 /// How to read one column.
 pub(super) struct Need {

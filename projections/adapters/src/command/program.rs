@@ -183,7 +183,10 @@ impl Program {
             .filter(|entry| is_declared(&entry.path) && !is_among(&self.shared, &entry.path));
         let saved =
             manifest::sorted(saved.map(|entry| InputFile { entry, is_shared: false, is_writable: true }).collect())?;
-        invocation.inputs.retain(|input| !is_among(&saved, input.path()));
+        // What the checkpoint lacks, the program has deleted.
+        invocation
+            .inputs
+            .retain(|input| !(is_among(&saved, input.path()) || input.is_writable && is_declared(input.path())));
         let mut all = manifest::sorted([&self.shared[..], &invocation.inputs, &saved].concat())?;
         all.retain(|file| !file.is_shared || file.is_writable);
         invocation.inputs = all;

@@ -30,8 +30,8 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
-    TaskAdapter, TaskOutcome, UploadLimit,
+    Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
+    SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
 };
 use result::PythonResult;
 use serde::{Deserialize, Serialize};
@@ -49,21 +49,26 @@ pub const ENVIRONMENT_FAILED: &str = "environment-failed";
 const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 
 /// The body of a plan.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct PlanBody {
     items: u32,
     log_limit: u64,
     /// The digest of the canonical spec.
     spec: Digest,
     is_spec_stored: bool,
+    inputs: Inputs,
 }
 
 impl PlanBody {
     fn new(spec: &[u8], blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-        let Spec { items, batch_size, options, .. } = parse_checked(spec);
-        let items = items::count(&items, blobs)?;
+        let Spec { items, batch_size, options, function, objects, .. } = parse_checked(spec);
+        let (item_bytes, items) = (items.bytes(blobs)?, items::count(&items, blobs)?);
+        let sized = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
+        let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
+        let inputs =
+            Inputs::new(objects.into_iter().chain(function.blob()).map(sized), vec![Column::new(1, [mean_kib])]);
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
-        Ok(PlanBody { items, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored })
+        Ok(PlanBody { items, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored, inputs })
     }
 
     fn of(plan: &[u8]) -> PlanBody {
@@ -84,7 +89,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -186,6 +191,10 @@ impl Adapter for Python {
 impl TaskAdapter for Python {
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
         parse_checked::<Spec>(spec).options.default_memory_bytes()
+    }
+
+    fn needs(&self, plan: &[u8]) -> TaskNeeds {
+        TaskNeeds { inputs: PlanBody::of(plan).inputs, ..TaskNeeds::default() }
     }
 
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {

@@ -82,7 +82,7 @@ fn payload_and_plan_do_not_grow_with_the_job() {
     let each = json!([{"name": "seed", "from": 1, "to": 10_000_000}]);
     let job = Job::plan(json!({"argv": ["echo", "{seed}", "x".repeat(50_000)], "each": each}), MemoryBlobs::default());
     let payload = Command.payload(&job.spec, &job.plan.body, 9_999_999);
-    assert!(payload.len() <= 40 && job.plan.body.len() <= 64, "{} {}", payload.len(), job.plan.body.len());
+    assert!(payload.len() <= 40 && job.plan.body.len() <= 72, "{} {}", payload.len(), job.plan.body.len());
     let (_, last) = job.run(9_999_999);
     assert_eq!(last.argv[1], "10000000");
     assert!(last.env.contains(&("FORGE_SEED".into(), "10000000".into())), "{:?}", last.env);

@@ -1,7 +1,7 @@
 //! How the events of a job's life cycle affect the subsystems.
 
 use super::funding;
-use crate::adapter::{Adapters, Plan};
+use crate::adapter::{Adapters, Inputs, Plan, TaskNeeds};
 use crate::jobs::{EFFECT_TRIES_MAX, JobState, Progress, Stage};
 use crate::rules::tasks;
 use crate::world::{PendingFailure, World};
@@ -52,6 +52,12 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let demand = world.demand_of(&job.submitted, job.consent);
+    // A shard of a built-in kind typically reads only one of the job's blobs.
+    let inputs = &job.submitted.inputs;
+    let sizes = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest)).map(|blob| blob.bytes);
+    let typical =
+        || sizes.sum::<u64>().checked_div(inputs.len() as u64).map(|mean| (crate::digest::digest_of(inputs), mean));
+    let built_in = || TaskNeeds { inputs: Inputs::new(typical(), alloc::vec::Vec::new()), ..TaskNeeds::default() };
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
@@ -59,7 +65,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         last: e.last,
         discarded: false,
         accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
-        needs: adapter.tasks().map(|tasks| tasks.needs(&e.plan_body)).unwrap_or_default().into(),
+        needs: adapter.tasks().map_or_else(built_in, |tasks| tasks.needs(&e.plan_body)).into(),
         added_spec: None,
         shard_cost_ns,
         demand: demand.for_stage(adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
@@ -76,8 +82,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
     world.jobs.admit(e.job, world.batch.index);
     let job = &world.jobs[e.job];
-    let inputs = job.submitted.inputs.iter().filter_map(|digest| world.tenants.blobs().get(job.project(), digest));
-    world.scheduler.add_job(e.job, job, inputs.map(|blob| blob.bytes).sum());
+    world.scheduler.add_job(e.job, job);
     let (_, stage) = job.current_stage();
     match &job.submitted.reuses {
         Some(reuse) => world.scheduler.queue_pending_tasks(e.job, job, stage.shards, &reuse.pending, world.batch.index),

@@ -33,9 +33,12 @@ impl<'w> Escrow<'w> {
     /// Returns `None` unless the job is open, and is metered, and has a plan and a price.
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
         let job = world.jobs.open(id)?;
-        let limit = job.time_limit(0)?;
+        job.metering?;
         let (price, meter) = (world.ledger.price_of(job)?, world.scheduler.attempts().meter(id));
-        let next = world.scheduler.work(id).and_then(|work| work.unassigned.first()).map_or(0, |run| run.next);
+        let work = world.scheduler.work(id);
+        let new = work.and_then(|work| work.unassigned.first()).map(|run| run.next);
+        let next = new.or_else(|| work?.pending_retries().next().map(|(task, _)| task)).unwrap_or(0);
+        let limit = job.time_limit(next)?;
         let time = if job.task_times.are_short() { job.task_times.typical() } else { UNOBSERVED_TIME_MAX };
         let per_task = price.of_task(job.demand(next).resources().cores, time.min(limit)).0;
         Some(Escrow {

@@ -77,12 +77,17 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     let (cause, reason) = match e.reason {
+        // It was preempted, and leaves the task to another attempt.
+        RevokeReason::Raced if world.batch.lost_races.is_empty() => {
+            (Some(world.jobs[e.job].updated), RequeueReason::Preempted)
+        }
         RevokeReason::Raced => return lost_race(world, end),
         RevokeReason::Cancelled => (
             world.jobs[e.job].ended.or_else(|| tasks::cancel::request_for(world, e.job, e.shards.0[0].first)),
             RequeueReason::Cancelled,
         ),
         RevokeReason::Unfunded => (Some(world.jobs[e.job].updated), RequeueReason::Unfunded),
+        RevokeReason::Moved => (Some(world.jobs[e.job].updated), RequeueReason::Moved),
         RevokeReason::Lost => (world.agents[e.agent].lost.map(|lost| lost.index), RequeueReason::Revoked),
         RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Revoked),
     };

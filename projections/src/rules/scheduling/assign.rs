@@ -102,7 +102,7 @@ pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand:
 ///
 /// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
 /// take.
-fn place(
+pub(super) fn place(
     d: &Decider<'_>,
     (id, shard): (JobId, ShardIndex),
     demand: &Demand,
@@ -114,12 +114,12 @@ fn place(
     let stays_for =
         |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.at.after(time) <= at);
     let best_staying = |time| {
-        world.scheduler.best_agent((id, job), demand, |agent| {
+        world.scheduler.best_agent((id, job, shard), demand, |agent| {
             is_usable(agent)
                 && (stays_for(agent, time) || passed_over.replace(passed_over.get() + 1) > LEAVERS_SEEN_MAX)
         })
     };
-    let best = world.scheduler.best_agent((id, job), demand, is_usable)?;
+    let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => best_staying(limit).or_else(|| best_staying(job.task_times.typical())).unwrap_or(best),
         None => best,

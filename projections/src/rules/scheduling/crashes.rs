@@ -1,7 +1,7 @@
 //! Shards that crash their agent.
 //!
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
-//! second crash can be blamed on it. That fails its job or, if it is a task, only the task.
+//! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance first.
 
 use super::apply::end_without_result;
 use super::retry::has_other_provider;
@@ -30,6 +30,9 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             end_without_result(world, end, RequeueReason::Crashed, None);
         } else if was_revoked {
             world.scheduler.record_late_crash(agent, lease);
+            if world.jobs[job].tasks.is_some() {
+                world.scheduler.forgive_first_crash(job, shard);
+            }
         }
     }
 }

@@ -3,5 +3,6 @@
 pub(super) mod apply;
 pub(super) mod assign;
 pub(super) mod crashes;
+pub(super) mod moves;
 pub(super) mod retry;
 pub(super) mod revoke;

@@ -117,6 +117,9 @@ pub fn requeued(world: &mut World, e: &ShardRequeued, agent: AgentId) {
     e.shards
         .iter()
         .for_each(|task| world.scheduler.shorten_batch((e.job, &world.jobs[e.job]), task, 1, world.batch.index));
+    if e.reason == RequeueReason::Crashed {
+        e.shards.iter().for_each(|task| world.scheduler.forgive_first_crash(e.job, task));
+    }
     if is_agents_failure(e.reason) {
         world.scheduler.count_task_failure(e.job, agent);
     }

@@ -1,11 +1,13 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
 
+use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::assign::{assign, startable_count};
-use crate::scheduler::{Interrupted, LeaseEnd};
+use crate::scheduler::{Interrupted, LeaseEnd, SavedState, TaskHistory};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use forge_event::*;
 
 /// Adds an attempt to the projection on disk.
@@ -58,9 +60,61 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
     })
 }
 
-pub fn salvaged(world: &mut World, e: &AttemptSalvaged) {
+fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<TaskOutcome> {
+    world.jobs.open(job)?.adapter(adapters).tasks()?.outcomes(result).pop()
+}
+
+/// Ends the attempts that report their preemption while another attempt at the task is running. Accepting their results
+/// would stop that one.
+pub fn withdraw_from_races(d: &mut Decider<'_>) {
+    let world = &*d.world;
+    let is_racing = |world: &World, agent, lease: LeaseId| {
+        let race = world.scheduler.speculation().race(lease.job, lease.shard);
+        race.is_some_and(|race| race.running.len() > 1 && race.running.contains(&(agent, lease.attempt)))
+    };
+    let mut preempted = Vec::new();
+    for &(agent, position) in &world.batch.undecided {
+        let mut results = world.aggregation.chains()[agent].unsigned_from(position).peekable();
+        let first =
+            results.peek().filter(|first| world.jobs.open(first.lease.job).is_some_and(|job| job.tasks.is_some()));
+        let received = first.map(|first| first.received);
+        for result in results.take_while(|result| Some(result.received) == received) {
+            let inline =
+                result.inline.as_ref().filter(|_| result.checks.bits == 0 && is_racing(world, agent, result.lease));
+            let outcome = inline.and_then(|inline| outcome_of(world, result.lease.job, inline, d.adapters));
+            preempted.extend(
+                outcome.filter(|outcome| outcome.verdict == TaskVerdict::Preempted).map(|_| (agent, result.lease)),
+            );
+        }
+    }
+    for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
+        if is_racing(d.world, agent, lease) && !d.is_full() {
+            d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason: RevokeReason::Raced });
+        }
+    }
+}
+
+/// Lets a task that was stopped for lack of credits resume from what it saved then, unless it has started again.
+fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex, adapters: &dyn Adapters) {
+    let Some(work) = world.scheduler.work(e.job) else { return };
+    if work.retry(e.shard).is_some_and(|retry| retry.pending && retry.attempt == e.attempt)
+        && let Some(TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), duration, .. }) =
+            outcome_of(world, e.job, &e.result[..].into(), adapters)
+        && let uploaded_bytes @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
+    {
+        let (history, checkpoint) = (work.task_history(e.shard), Some(SavedState { digest, uploaded_bytes }));
+        let used_time = DurationMs(history.used_time.0.saturating_add(duration.0));
+        super::rows::drop_checkpoint(world, e.job, history.checkpoint.filter(|old| old.digest != digest));
+        world.scheduler.set_task_history(e.job, e.shard, TaskHistory { checkpoint, used_time, ..history });
+    }
+}
+
+pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters) {
     let Interrupted { record, assigned, .. } =
         world.scheduler.attempts_mut().take_interrupted(e.lease()).expect("admitted with this attempt");
+    if record.reason == RequeueReason::Unfunded {
+        adopt_checkpoint(world, e, assigned, adapters);
+    }
     world.tenants.blobs_mut().forget_uploads(e.job, (assigned, e.shard));
     keep(
         world,

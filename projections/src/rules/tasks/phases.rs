@@ -49,6 +49,9 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
         };
         world.scheduler.attempts_mut().observe(status.lease, seen);
         world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
+        if seen.phase > Phase::Fetching {
+            world.scheduler.record_start(&world.jobs[id], status.lease, agent);
+        }
         if let Some(count) = status.batch_size {
             world.scheduler.shorten_batch((id, &world.jobs[id]), shard, count.max(1), now.index);
             metering::handed_back(world, id, agent);

@@ -96,6 +96,8 @@ impl Finished {
         let work = world.scheduler.work(lease.job).filter(|_| lease.attempt < LAST_ATTEMPT)?;
         let history = work.task_history(lease.shard);
         match outcome.verdict {
+            // They were refused together, and each is run again alone.
+            TaskVerdict::Refused if outcome.count > 1 => return Some((RequeueReason::TaskFailed, history)),
             TaskVerdict::Succeeded | TaskVerdict::Refused => return None,
             TaskVerdict::Preempted => return Some((RequeueReason::Preempted, history)),
             TaskVerdict::Checkpointed(digest) => {
@@ -141,7 +143,7 @@ fn run_again(
     }
 }
 
-fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
+pub(super) fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
     if let Some(SavedState { digest, uploaded_bytes: Some(bytes) }) = checkpoint {
         world.tenants.blobs_mut().remove_of_task(world.jobs[job].project(), job, bytes);
         world.batch.retired_changes.push(RetiredChange::RemoveBlob(job, digest));

@@ -194,7 +194,11 @@ fn find(
             .take(AGENTS_SEEN_MAX)
             .filter(|id| has_room(id) && is_eligible(id))
     };
-    let best = || world.scheduler.best_agent((job, &world.jobs[job]), demand, |id| is_eligible(&id) && has_room(&id));
+    let best = || {
+        world.scheduler.best_agent((job, &world.jobs[job], check.result.lease.shard), demand, |id| {
+            is_eligible(&id) && has_room(&id)
+        })
+    };
     if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
         return Checker::Free(agent);
     }

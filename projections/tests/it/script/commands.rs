@@ -238,6 +238,12 @@ impl Runner {
                     .collect();
                 AttemptsObserved { agent, epoch, attempts }.into()
             }
+            ["has", "link"] => {
+                let (latency_us, download_bytes_per_s) =
+                    (command.number("ms", 0) as u32 * 1000, command.number("mbits", 0) as u32 * 125_000);
+                let link = AgentLink { latency_us, download_bytes_per_s, ..AgentLink::default() };
+                AgentsObserved { node: NodeId(1), agents: vec![Observation { agent, link, load_permille: 0 }] }.into()
+            }
             ["renews"] => {
                 let grants = self.hub.leader.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
                 LeasesRenewed { agent, epoch, grants }.into()

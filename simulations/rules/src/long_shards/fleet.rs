@@ -301,7 +301,7 @@ impl Fleet {
                     kind,
                     adapter_version: 1,
                     resources,
-                    may_hand_back: false,
+                    hand_back_after: None,
                     payload: Vec::new(),
                     blobs: None,
                     task: None,

@@ -1,4 +1,4 @@
-//! The files of downloaded blobs, and which of their chunks are present.
+//! The files of downloaded blobs, and which of their blocks are present.
 //!
 //! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
@@ -17,16 +17,16 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
+use tokio::sync::OnceCell;
 
-/// Blobs up to this size are always downloaded whole. It is also the maximum size of a range request.
+/// A read that misses downloads all of a blob up to this size. It is also the most that one download risks losing.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Of a larger blob, only the chunks of this size that are read are downloaded.
+/// Of a larger blob, it downloads the surrounding chunks of this size.
 pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
 const PARTIAL: &str = "part";
 
@@ -78,7 +78,7 @@ pub struct Entry {
     /// Held by the shard that is downloading.
     pub download: tokio::sync::Mutex<()>,
     /// The hashes of the blob's blocks, once a range has been requested.
-    pub hashes: OnceLock<Vec<BlockHash>>,
+    pub hashes: OnceCell<Vec<BlockHash>>,
     uses: users::Uses,
     /// The path of the complete file.
     path: PathBuf,
@@ -90,8 +90,8 @@ pub struct Entry {
 
 #[derive(Debug)]
 struct Partial {
-    /// Kept open, because a read-only file cannot be opened for writing again.
-    file: Arc<File>,
+    /// Open while a shard uses it.
+    file: Weak<File>,
     is_present: Vec<bool>,
 }
 
@@ -118,6 +118,10 @@ impl Cache {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
     /// Returns the size of a blob, if this process has used it. A file from before may have been truncated.
     pub fn bytes(&self, digest: &Digest) -> Option<u64> {
         self.index().entries.get(digest).filter(|(_, entry)| entry.uses.is_verified()).map(|(_, entry)| entry.bytes)
@@ -141,7 +145,8 @@ impl Cache {
         file.set_permissions(Permissions::from_mode(0o444))?;
         file.set_len(bytes)?;
         let file = Arc::new(file);
-        let partial = Partial { file: file.clone(), is_present: vec![false; bytes.div_ceil(CHUNK_BYTES) as usize] };
+        let partial =
+            Partial { file: Arc::downgrade(&file), is_present: vec![false; bytes.div_ceil(BLOCK_BYTES) as usize] };
         let entry = Entry::new(digest, bytes, path, Some(partial));
         index.insert(SystemTime::now(), entry.clone());
         Ok((entry, file))
@@ -151,7 +156,7 @@ impl Cache {
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
         let bytes = range.end - range.start;
-        let (mut index, charged) = (self.index(), entry.bytes.min(present * CHUNK_BYTES + bytes));
+        let (mut index, charged) = (self.index(), entry.bytes.min(present * BLOCK_BYTES + bytes));
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
         // The entry has been replaced if its file was deleted.
         if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
@@ -182,20 +187,19 @@ fn remove_files(path: &Path) {
     let _ = fs::remove_file(path.with_extension(PARTIAL));
 }
 
-/// Returns the chunks that overlap a range of bytes.
-fn chunks(range: &Range<u64>) -> Range<usize> {
-    (range.start / CHUNK_BYTES) as usize..range.end.div_ceil(CHUNK_BYTES) as usize
+/// Returns the blocks that overlap a range of bytes.
+fn blocks(range: &Range<u64>) -> Range<usize> {
+    (range.start / BLOCK_BYTES) as usize..range.end.div_ceil(BLOCK_BYTES) as usize
 }
 
 impl Entry {
     fn new(digest: Digest, bytes: u64, path: PathBuf, partial: Option<Partial>) -> Arc<Entry> {
-        // An incomplete blob holds a file descriptor. Charging a minimum for it limits their number.
-        let charged_bytes = AtomicU64::new(if partial.is_some() { bytes.min(WHOLE_BYTES_MAX) } else { bytes });
+        let charged_bytes = AtomicU64::new(if partial.is_some() { bytes.min(BLOCK_BYTES) } else { bytes });
         Arc::new(Entry {
             digest,
             bytes,
             download: Default::default(),
-            hashes: OnceLock::new(),
+            hashes: OnceCell::new(),
             uses: users::Uses::of(&path),
             path,
             partial: partial.into(),
@@ -208,10 +212,15 @@ impl Entry {
     }
 
     fn file(&self) -> io::Result<Arc<File>> {
-        match &*self.partial() {
-            Some(partial) => fs::metadata(self.path.with_extension(PARTIAL)).map(|_| partial.file.clone()),
-            None => File::open(&self.path).map(Arc::new),
+        let (mut partial, path) = (self.partial(), self.path.with_extension(PARTIAL));
+        let Some(partial) = &mut *partial else { return File::open(&self.path).map(Arc::new) };
+        if let Some(file) = partial.file.upgrade() {
+            return fs::metadata(path).map(|_| file);
         }
+        fs::set_permissions(&path, Permissions::from_mode(0o644))?;
+        let file = File::options().read(true).write(true).open(&path).map(Arc::new);
+        fs::set_permissions(&path, Permissions::from_mode(0o444))?;
+        file.inspect(|file| partial.file = Arc::downgrade(file))
     }
 
     /// Creates a hard link to the blob's file.
@@ -220,24 +229,28 @@ impl Entry {
         fs::hard_link(if partial.is_some() { self.path.with_extension(PARTIAL) } else { self.path.clone() }, link)
     }
 
+    /// Widens a read that has missed. It stays out of bounds if it is.
+    pub fn with_read_ahead(&self, range: Range<u64>) -> Range<u64> {
+        let step = if self.bytes <= WHOLE_BYTES_MAX { WHOLE_BYTES_MAX } else { CHUNK_BYTES };
+        range.start - range.start % step
+            ..range.end.min(self.bytes).next_multiple_of(step).min(self.bytes).max(range.end)
+    }
+
     /// Returns what to request next in order to have `range`, or `None` if all of it is present.
     pub fn next_download(&self, range: &Range<u64>) -> Option<Range<u64>> {
         let partial = self.partial();
-        let (is_present, wanted) = (&partial.as_ref()?.is_present, chunks(range));
+        let (is_present, wanted) = (&partial.as_ref()?.is_present, blocks(range));
         let first = wanted.clone().find(|block| !is_present[*block])?;
-        if self.bytes <= WHOLE_BYTES_MAX || wanted.len() == is_present.len() && !is_present.contains(&true) {
-            return Some(0..self.bytes);
-        }
-        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / CHUNK_BYTES) as usize);
+        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
         let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();
-        Some(first as u64 * CHUNK_BYTES..self.bytes.min((first + count) as u64 * CHUNK_BYTES))
+        Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
     }
 
     /// Records a verified download.
     pub fn add(&self, range: &Range<u64>) -> io::Result<()> {
         let mut partial = self.partial();
         let Some(Partial { is_present, .. }) = &mut *partial else { return Ok(()) };
-        is_present[chunks(range)].fill(true);
+        is_present[blocks(range)].fill(true);
         if !is_present.contains(&false) {
             fs::rename(self.path.with_extension(PARTIAL), &self.path)?;
             *partial = None;

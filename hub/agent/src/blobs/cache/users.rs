@@ -1,12 +1,11 @@
 //! Which jobs have used each cached blob. A blob is verified again for each new job, and its last user is what lets the agent
 //! ask the hub whether it has been deleted.
 
-use super::{CHUNK_BYTES, Cache, Entry, remove_files};
-use crate::machine::disk;
+use super::{Cache, Entry, remove_files};
 use forge_adapters::encoding::{decode, encode};
 use forge_event::{Digest, JobId, ProjectId};
 use forge_protocol::CachedBlobs;
-use forge_protocol::blocks::are_blocks_of;
+use forge_protocol::blocks::{BLOCK_BYTES, are_blocks_of};
 use forge_protocol::limits::CACHED_BLOBS_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -120,12 +119,13 @@ impl Entry {
         self.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Returns whether the chunks that are present can be read, and match the digest.
+    /// Returns whether the blocks that are present can be read, and match the digest.
     fn is_intact(&self, file: &File) -> bool {
         let is_present = self.partial().as_ref().map(|partial| partial.is_present.clone());
         let (mut hasher, mut buffer) = (blake3::Hasher::new(), Vec::new());
-        let mut parts = disk::split(0..self.bytes)
-            .filter(|part| is_present.as_ref().is_none_or(|chunks| chunks[(part.start / CHUNK_BYTES) as usize]));
+        let present = (0..self.bytes.div_ceil(BLOCK_BYTES))
+            .filter(|block| is_present.as_ref().is_none_or(|blocks| blocks[*block as usize]));
+        let mut parts = present.map(|block| block * BLOCK_BYTES..self.bytes.min((block + 1) * BLOCK_BYTES));
         let are_valid = parts.all(|part| {
             buffer.resize((part.end - part.start) as usize, 0);
             if file.read_exact_at(&mut buffer, part.start).is_err() {

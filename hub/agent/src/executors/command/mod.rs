@@ -13,6 +13,7 @@ pub(super) use sandboxes::Sandboxes;
 use super::idle::Idle;
 use super::{Executor, TaskConfig};
 use crate::attempt::{Attempt, Log, Logs, Stream};
+use crate::blobs::ShardBlobs;
 use crate::machine;
 use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{
@@ -20,7 +21,7 @@ use forge_adapters::command::{
 };
 use forge_event::JobId;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Adapter, Fault};
+use forge_projections::adapter::{Adapter, Blobs, Fault};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -64,13 +65,13 @@ impl Commands {
         &self.sandboxes
     }
 
-    fn program(&self, slice: &Slice, host: &dyn Host) -> Result<Arc<Program>, Fault> {
+    fn program(&self, slice: &Slice, blobs: &dyn Blobs) -> Result<Arc<Program>, Fault> {
         let programs = || self.programs.lock().unwrap_or_else(PoisonError::into_inner);
         let known = || programs().iter().filter(|(known, _)| known == slice).find_map(|(_, held)| held.upgrade());
         if let Some(program) = known() {
             return Ok(program);
         }
-        let loaded = Program::load(slice, host.blobs())?;
+        let loaded = Program::load(slice, blobs)?;
         // Other tasks may have loaded it meanwhile.
         Ok(known().unwrap_or_else(|| {
             let (program, mut programs) = (Arc::new(loaded), programs());
@@ -107,7 +108,7 @@ impl Commands {
         let is_interrupted = attempt.end(&outcome) || report.is_interrupted;
         if outcome == Outcome::Exited(command::checkpoint::EXIT_CODE)
             && !invocation.checkpoint.is_empty()
-            && !attempt.is_revoked()
+            && attempt.wants_checkpoint()
         {
             outcome = checkpoint::save(workspace, invocation, attempt)?;
         } else if is_interrupted {
@@ -141,10 +142,20 @@ impl Executor for Commands {
         command::Command.version()
     }
 
+    fn prefetch(&self, payload: &[u8], shard: u32, blobs: &ShardBlobs) -> Result<(), Stop> {
+        let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
+        let program = self.program(&payload.program, blobs)?;
+        // Whoever else holds the program takes care of the shared inputs.
+        let shared = if Arc::strong_count(&program) == 1 { program.shared_inputs() } else { &[] };
+        let own = program.invocation(payload.task, shard, blobs)?.inputs;
+        self.sandboxes.input_space.check(shared.iter().chain(&own))?;
+        Ok(blobs.fetch(shared.iter().chain(&own).filter_map(|file| file.entry.stored().copied()))?)
+    }
+
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
-        let program = self.program(&payload.program, host)?;
+        let program = self.program(&payload.program, host.blobs())?;
         let (mut invocation, terms) =
             (program.invocation(payload.task, lease.shard, host.blobs())?, attempt_of(host)?.terms());
         if let Some(checkpoint) = terms.and_then(|terms| terms.checkpoint) {
@@ -168,6 +179,7 @@ impl Executor for Commands {
             writable_folders: writable_folders(program.shared_inputs(), &invocation),
         };
         let mut workspace = self.workspace(&key, &program, host)?;
+        runner::staging::fetch(invocation.inputs.iter().map(|file| &file.entry), host)?;
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
         invocation

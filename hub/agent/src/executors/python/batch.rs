@@ -259,6 +259,13 @@ impl<'a> Batch<'a> {
             (_, None) => return Ok(None),
         };
         let blobs = self.capture.host.blobs();
+        // A worker reads all of a function or an object, a little at a time.
+        if let Some((digest, shard)) = source.blob().zip(crate::blobs::ShardBlobs::of(self.capture.host))
+            && offset == 0
+            && name != "items"
+        {
+            shard.fetch([forge_adapters::command::Slice { digest, offset, bytes: source.bytes(blobs)? }])?;
+        }
         let mut part = vec![0; source.bytes(blobs)?.saturating_sub(offset).min(length).min(READ_BYTES_MAX) as usize];
         if !part.is_empty() {
             source.read(offset, &mut part, blobs)?;

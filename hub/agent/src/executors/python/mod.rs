@@ -12,13 +12,14 @@ mod warm;
 use super::command::{Capture, Commands, Sandboxes, attempt_of};
 use super::{Executor, TaskConfig};
 use crate::attempt::Contents;
+use crate::blobs::ShardBlobs;
 use crate::runner::{SharedInputs, Worker};
 use batch::Batch;
 use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
 use forge_adapters::python::{self, Payload, Spec, VALUE_BYTES_MAX};
 use forge_event::{Digest, LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Adapter, Fault};
+use forge_projections::adapter::{Adapter, Blobs, Fault};
 use interpreters::Interpreters;
 use process::Process;
 use std::collections::{BTreeSet, VecDeque};
@@ -53,12 +54,12 @@ impl Calls {
         }
     }
 
-    fn spec(&self, payload: &Payload, host: &dyn Host) -> Result<Arc<Spec>, Fault> {
+    fn spec(&self, payload: &Payload, blobs: &dyn Blobs) -> Result<Arc<Spec>, Fault> {
         let specs = || self.specs.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, spec)) = specs().iter().rfind(|(digest, _)| *digest == payload.spec) {
             return Ok(spec.clone());
         }
-        let (spec, mut specs) = (Arc::new(payload.load_spec(host.blobs())?), specs());
+        let (spec, mut specs) = (Arc::new(payload.load_spec(blobs)?), specs());
         if specs.len() == SPECS_MAX {
             specs.pop_front();
         }
@@ -103,13 +104,25 @@ impl Executor for Calls {
         python::Python.version()
     }
 
+    fn prefetch(&self, payload: &[u8], _: u32, blobs: &ShardBlobs) -> Result<(), Stop> {
+        let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
+        let spec = self.spec(&payload, blobs)?;
+        let Some(digest) = spec.items.blob() else { return Ok(()) };
+        let slice = |call: python::Call| forge_adapters::command::Slice {
+            digest,
+            offset: call.pickle.start,
+            bytes: call.pickle.end - call.pickle.start,
+        };
+        Ok(blobs.fetch(payload.calls(&spec, 1, blobs)?.into_iter().map(slice))?)
+    }
+
     fn make_room(&self, room: Resources) {
         self.warm.shrink_to(room);
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
-        let spec = self.spec(&payload, host)?;
+        let spec = self.spec(&payload, host.blobs())?;
         self.sandboxes.check_network(spec.options.network)?;
         let attempt = attempt_of(host)?;
         let (lease, logs) = (attempt.lease(), attempt.capture(spec.options.log_limit));

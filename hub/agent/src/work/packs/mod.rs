@@ -19,11 +19,15 @@ const FULL_BYTES: usize = 4 << 20;
 /// hub may keep its cores reserved until it has the result.
 const WAIT: Duration = Duration::from_millis(100);
 
+/// Maximum number of concurrent uploads of one job's packs.
+const UPLOADS_MAX: usize = 8;
+
 const _: () = assert!(FULL_BYTES as u64 + finished::SHARED_BYTES_MAX <= forge_adapters::command::PACK_BYTES_MAX);
 
 /// The finished tasks that wait for an upload. There are no more than the agent has leases.
 ///
-/// Each job has one upload at a time, so its packs grow when the hub is slow.
+/// A job's next pack waits for the last one, so packs grow when the hub is busy. It waits only for [`WAIT`], because the
+/// hub may just be far away.
 #[derive(Debug, Default)]
 pub(crate) struct Packs {
     jobs: BTreeMap<JobId, Waiting>,
@@ -35,7 +39,20 @@ struct Waiting {
     bytes: usize,
     /// `None` if there are no members.
     due: Option<Instant>,
-    is_uploading: bool,
+    upload_count: usize,
+    /// When the last upload started.
+    started: Option<Instant>,
+}
+
+impl Waiting {
+    /// Returns the earliest start of an upload that is wanted at `at`, or `None` if another has to end first.
+    fn start_time(&self, at: Instant) -> Option<Instant> {
+        match self.upload_count {
+            0 => Some(at),
+            1..UPLOADS_MAX => Some(at.max(self.started? + WAIT)),
+            _ => None,
+        }
+    }
 }
 
 impl Packs {
@@ -48,14 +65,14 @@ impl Packs {
 
     /// Returns when the next pack is due, unless something else happens first.
     pub fn next_due(&self) -> Option<Instant> {
-        self.jobs.values().filter(|waiting| !waiting.is_uploading).filter_map(|waiting| waiting.due).min()
+        self.jobs.values().filter_map(|waiting| waiting.start_time(waiting.due?)).min()
     }
 
     /// Returns a pack that is full or due, or to which nothing more can be added. Call [`Packs::uploaded`] afterwards.
     pub fn take_ready(&mut self, now: Instant, has_more: impl Fn(JobId) -> bool) -> Option<(JobId, Vec<Member>)> {
         let (job, waiting) = self.jobs.iter_mut().find(|(job, waiting)| {
             let is_ready = |due| due <= now || waiting.bytes >= FULL_BYTES || !has_more(**job);
-            !waiting.is_uploading && waiting.due.is_some_and(is_ready)
+            waiting.start_time(now) == Some(now) && waiting.due.is_some_and(is_ready)
         })?;
         let (mut count, mut bytes) = (0, 0);
         while count < waiting.members.len() && bytes < FULL_BYTES {
@@ -64,14 +81,15 @@ impl Packs {
         }
         let members = waiting.members.drain(..count).collect();
         waiting.due = waiting.due.filter(|_| !waiting.members.is_empty());
-        (waiting.bytes, waiting.is_uploading) = (waiting.bytes - bytes, true);
+        (waiting.bytes, waiting.started) = (waiting.bytes - bytes, Some(now));
+        waiting.upload_count += 1;
         Some((*job, members))
     }
 
     /// Records that a job's upload has ended, in whatever way.
     pub fn uploaded(&mut self, job: JobId) {
-        self.jobs.entry(job).or_default().is_uploading = false;
-        self.jobs.retain(|_, waiting| waiting.is_uploading || !waiting.members.is_empty());
+        self.jobs.entry(job).or_default().upload_count -= 1;
+        self.jobs.retain(|_, waiting| waiting.upload_count > 0 || !waiting.members.is_empty());
     }
 }
 

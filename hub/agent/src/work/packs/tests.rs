@@ -128,7 +128,11 @@ fn pack_is_ready_when_it_is_due_or_full_or_complete() {
     assert_eq!((take(&mut packs, started, true), packs.next_due()), (None, Some(started + WAIT)));
     assert_eq!(take(&mut packs, started + WAIT, true), Some(1));
     (1..=18).for_each(|shard| packs.add(member(rig.shard(), shard, &vec![0; FULL_BYTES / 16], &[])));
-    assert_eq!((take(&mut packs, started, false), packs.next_due()), (None, None), "one upload at a time");
+    assert_eq!(
+        (take(&mut packs, started, false), packs.next_due()),
+        (None, Some(started + 2 * WAIT)),
+        "it waits a while"
+    );
     packs.uploaded(JOB);
     assert_eq!(take(&mut packs, started, true), Some(16));
     packs.uploaded(JOB);

@@ -35,7 +35,7 @@ impl FakeHub {
         config.transport_config(Arc::new(transport));
         let endpoint = Endpoint::server(config, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("bind a socket");
         let address = endpoint.local_addr().expect("bind").to_string();
-        FakeHub { endpoint, address: HubAddress { address, public_key: identity.public_key() } }
+        FakeHub { endpoint, address: HubAddress { address, url: String::new(), public_key: identity.public_key() } }
     }
 
     async fn accept(&self) -> Connection {
@@ -187,7 +187,7 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
         adapter_version: forge_projections::Adapters::newest(&forge_adapters::Registry, kind)
             .map_or(1, |a| a.version()),
         resources: forge_event::Resources::one_core(0),
-        may_hand_back: false,
+        hand_back_after: None,
         payload,
         blobs: None,
         task: None,
@@ -376,9 +376,12 @@ async fn shard_that_waits_behind_a_long_one_is_handed_back_if_it_may_be() {
     let (hub, folder) = (FakeHub::start(10), folder());
     let agent = hub.agent(&folder, AgentConfig { slots: 1, ..plain(&folder) }).await;
     let session = hub.session(&Log::default()).await;
-    let sleeping = |shard, sleep_us, may_hand_back| {
+    let sleeping = |shard, sleep_us, may_hand_back: bool| {
         let payload = forge_adapters::null::Payload { sleep_us, result_bytes: 1 }.encode().to_vec();
-        Assign { may_hand_back, ..assign("null", shard, payload) }
+        Assign {
+            hand_back_after: may_hand_back.then_some(forge_event::DurationMs(2000)),
+            ..assign("null", shard, payload)
+        }
     };
     let (mut long, _recv) = session.open(sleeping(1, 600_000_000, true)).await;
     let (_send, mut patient) = session.open(sleeping(2, 1, false)).await;

@@ -186,6 +186,8 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
         return Err(Failure::usage("added tasks have the name, labels, limits and requirements of their job")
             .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
     }
+    // A null would remove an inherited column, such as `cpus_from`.
+    spec.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     let names = TaskOptions::fields()
         .into_iter()
         .map(|field| field.name)

@@ -8,6 +8,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
 use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
+use forge_api::Code;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_api::readable::counted;
@@ -16,6 +17,8 @@ use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::{FileType, InputTree};
 use forge_client::Request;
+use futures::FutureExt;
+use futures::future::{try_join, try_join_all};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
@@ -26,6 +29,7 @@ use tokio::time::Instant;
 /// The pause between two reads of a quiet task doubles from the first to the second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(800);
+const LONG_POLL: Duration = Duration::from_secs(30);
 /// How long a job waits before the user is told why, on a terminal and elsewhere.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const EXPLAIN_IN_SCRIPT_AFTER: Duration = Duration::from_secs(30);
@@ -39,10 +43,11 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
     let id = session.client.submit(body).await?;
+    let resumes = body["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
     let done = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
         _ = terminate.recv() => Err(Failure::silent(TERMINATED)),
-        done = follow(session, options, &id, save) => done,
+        done = follow(session, options, &id, resumes, save) => done,
     };
     let exit = match done {
         Err(failure) if [INTERRUPTED, TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
@@ -71,27 +76,31 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
     Ok(exit)
 }
 
-async fn follow(session: &Session, options: &RunOptions, id: &str, save: Option<Save>) -> CommandResult {
+async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool, save: Option<Save>) -> CommandResult {
     let format = session.global.output;
     // Any other format asks for the task's row in place of its output.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
-    let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream)).collect();
-    let job = relay_until_finished(session, id, &mut relays).await?;
+    let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
+    // Each request in turn would cost a distant user a round trip, so the outputs are saved while the logs are read.
+    let saved = async {
+        let Some(task) = final_task(session, id).await? else { return Ok(None) };
+        let Some(save) = &save else { return Ok(Some(task)) };
+        try_join(
+            save.add_tasks(session, id, std::slice::from_ref(&task)),
+            warn_of_deleted_inputs(session, options, id, &task),
+        )
+        .await?;
+        Ok::<_, Failure>(Some(task))
+    };
+    let (job, task) = try_join(relay_until_finished(session, id, &mut relays), saved.map(Ok)).await?;
     if format == Format::Id {
         output::out(&format!("{id}\n"));
     }
-    if job.tasks.is_none_or(|tasks| tasks.total == 0) {
-        return Err(job_failure(&job));
-    }
+    let task = task?.ok_or_else(|| job_failure(&job))?;
     if !format.is_table() && format != Format::Id {
         tasks::print_rows(session, &job, false).await?;
     }
-    let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/0"))).await?;
-    if let Some(save) = save {
-        save.add_tasks(session, id, std::slice::from_ref(&task)).await?;
-        save.finish(id)?;
-        warn_of_deleted_inputs(session, options, id, &task).await?;
-    }
+    save.map_or(Ok(()), |save| save.finish(id))?;
     let code = exit_code(&job, &task)?;
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
@@ -103,6 +112,22 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, save: Option<
         );
     }
     Ok(code)
+}
+
+/// Waits for the job's only task to end. Returns `None` if the job has ended without one.
+async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure> {
+    let (path, mut has_ended) = (format!("/v1/jobs/{id}/tasks/0?wait={}s", LONG_POLL.as_secs()), false);
+    loop {
+        let task = match session.client.json::<Task>(Request { wait: LONG_POLL, ..Request::get(&path) }).await {
+            Err(forge_client::Error::Problem(problem)) if problem.code == Code::NotFound => None,
+            task => Some(task?),
+        };
+        if has_ended || task.as_ref().is_some_and(|task| matches!(task.state, TaskState::Succeeded | TaskState::Failed))
+        {
+            return Ok(task);
+        }
+        has_ended = session.client.poll_job(id, Duration::ZERO).await?.state.is_final();
+    }
 }
 
 /// Saving never deletes, which matters in a folder such as a Git repository.
@@ -127,6 +152,34 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
 }
 
 async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
+    // This one long poll learns of the end at once, whichever other request is under way.
+    let finished = async {
+        loop {
+            let job = session.client.poll_job(id, LONG_POLL).await?.into_inner();
+            if job.state.is_final() {
+                return Ok(job);
+            }
+        }
+    };
+    let job = tokio::select! { biased;
+        job = finished => job,
+        job = relay_while_running(session, id, relays) => job,
+    }?;
+    relay(session, &job, relays).await.map(|()| job)
+}
+
+/// Relays all that the task has printed so far. Cancel safe.
+async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(), Failure> {
+    let mut has_more = job.tasks.is_some_and(|tasks| tasks.total > 0);
+    while has_more {
+        has_more = try_join_all(relays.iter_mut().map(|relay| relay.step(session, job.state.is_final())))
+            .await?
+            .contains(&true);
+    }
+    Ok(())
+}
+
+async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
     let (mut explain_at, mut interval) = (Some(Instant::now() + patience), POLL_INTERVAL_MIN);
     loop {
@@ -137,16 +190,10 @@ async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay])
             output::note(session.global.output, &format!("{id} is waiting: {}", reason.text));
             explain_at = None;
         }
-        let mut has_more = job.tasks.is_some_and(|tasks| tasks.total > 0);
-        while has_more {
-            has_more = false;
-            for relay in relays.iter_mut() {
-                has_more |= relay.step(session, job.state.is_final()).await?;
-            }
-        }
         if job.state.is_final() {
             return Ok(job);
         }
+        relay(session, &job, relays).await?;
     }
 }
 
@@ -185,6 +232,8 @@ fn job_failure(job: &Job) -> Failure {
 struct Relay {
     stream: LogStream,
     reader: LogReader,
+    /// Whether an attempt goes on from a checkpoint, instead of printing everything again.
+    resumes: bool,
     shown: Shown,
     /// Whether some bytes were not kept.
     has_gap: bool,
@@ -193,14 +242,17 @@ struct Relay {
 }
 
 impl Relay {
-    fn new(id: &str, stream: LogStream) -> Relay {
+    fn new(id: &str, stream: LogStream, resumes: bool) -> Relay {
         let reader = LogReader::new(id, 0, stream);
-        Relay { stream, reader, shown: Shown::default(), has_gap: false, has_repeat: false }
+        Relay { stream, reader, resumes, shown: Shown::default(), has_gap: false, has_repeat: false }
     }
 
     /// Relays one chunk, and returns whether there is more to read at once.
     async fn step(&mut self, session: &Session, is_final: bool) -> Result<bool, Failure> {
-        let part = self.reader.next(&session.client).await?;
+        let part = match self.resumes {
+            true => self.reader.next_of_all(&session.client).await?,
+            false => self.reader.next(&session.client).await?,
+        };
         if part.is_restart {
             self.shown.restart();
         }

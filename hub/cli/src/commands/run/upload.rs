@@ -13,7 +13,7 @@ use forge_adapters::command::{EntryKind, Slice, TreeEntry, manifest};
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_api::{Code, readable};
 use forge_client::Keep;
-use forge_client::{Request, hash_file};
+use forge_client::{Request, SMALL_BYTES_MAX, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ const PACKED_BYTES_MAX: u64 = 256 << 10;
 const PACK_BYTES_MEAN: u64 = 4 << 20;
 const PACK_FACTOR_MAX: u64 = 4;
 /// Number of concurrent uploads.
-const UPLOADS_MAX: usize = 4;
+const UPLOADS_MAX: usize = 8;
 /// Smaller uploads show no progress.
 const PROGRESS_BYTES_MIN: u64 = 16 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -147,12 +147,15 @@ fn read(source: &Source) -> Result<Bytes, Failure> {
 
 /// Uploads the blobs that the project does not have yet.
 pub async fn all(session: &Session, Blobs(mut blobs): Blobs) -> Result<(), Failure> {
-    let (digests, mut missing) = (Vec::from_iter(blobs.keys().copied()), BTreeSet::new());
-    for digests in digests.chunks(DIGESTS_MAX) {
-        let request = Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec() });
-        missing.extend(session.client.json::<MissingBlobs>(request).await?.missing);
+    // A few small blobs are sent in the round trip that asking for them would take.
+    if blobs.len() > UPLOADS_MAX || blobs.values().map(|blob| blob.bytes).sum::<u64>() > SMALL_BYTES_MAX {
+        let (digests, mut missing) = (Vec::from_iter(blobs.keys().copied()), BTreeSet::new());
+        for digests in digests.chunks(DIGESTS_MAX) {
+            let request = Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec() });
+            missing.extend(session.client.json::<MissingBlobs>(request).await?.missing);
+        }
+        blobs.retain(|digest, _| missing.contains(&digest.to_string()));
     }
-    blobs.retain(|digest, _| missing.contains(&digest.to_string()));
 
     let total: u64 = blobs.values().map(|blob| blob.bytes).sum();
     let sent: Vec<Arc<AtomicU64>> = blobs.keys().map(|_| Arc::default()).collect();

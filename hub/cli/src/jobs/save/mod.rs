@@ -31,7 +31,9 @@ use std::time::SystemTime;
 use unpack::Unpacker;
 
 /// Number of concurrent downloads.
-const DOWNLOADS_MAX: usize = 8;
+const DOWNLOADS_MAX: usize = 32;
+/// A file of this size is a blob of its own, which an object store can serve.
+const SEPARATE_BYTES_MIN: u64 = 1 << 20;
 /// So many files are synced one by one. Beyond that, it is faster to sync the file system at the end.
 const SYNCED_MAX: usize = 256;
 /// Maximum number of files that are named as not saved.
@@ -53,6 +55,8 @@ pub struct Save {
     declared: Option<Vec<Pattern>>,
     started: SystemTime,
     tally: Mutex<Tally>,
+    /// Limits the open files of all tasks together.
+    downloads: tokio::sync::Semaphore,
 }
 
 #[derive(Default)]
@@ -74,7 +78,14 @@ impl Save {
             Existing::Keep => None,
             Existing::Replace(outputs) => Some(outputs.iter().map(|output| pattern_for_any_task(output)).collect()),
         };
-        Ok(Save { folder, path: path.into(), declared, started: SystemTime::now(), tally: Mutex::default() })
+        Ok(Save {
+            folder,
+            path: path.into(),
+            declared,
+            started: SystemTime::now(),
+            tally: Mutex::default(),
+            downloads: tokio::sync::Semaphore::new(DOWNLOADS_MAX),
+        })
     }
 
     /// Says how much has been saved.
@@ -114,32 +125,59 @@ impl Save {
         let admit = |output: &TaskOutput| check(self.declared.as_deref(), task.task, output);
         let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
         let links = Links::prepare(self, task.task, &outputs);
-        for file in self.download(session, &format!("{url}/files"), &files, &admit).await? {
-            let path = forge_client::encode(&file.entry.path);
-            self.download(session, &format!("{url}/files/{path}"), &[file], &admit).await?;
-        }
+        let own_url = |file: &TaskOutput| format!("{url}/files/{}", forge_client::encode(&file.entry.path));
+        // Neighbouring small files are one range of the task's files.
+        let are_small = |a: &&TaskOutput, b: &&TaskOutput| a.entry.bytes.max(b.entry.bytes) < SEPARATE_BYTES_MIN;
+        let groups =
+            files.chunk_by(are_small).scan(0, |end, group| Some((std::mem::replace(end, *end + size(group)), group)));
+        let download = async |(offset, group): (u64, &[&TaskOutput])| {
+            let rest = match group {
+                [_] => group,
+                _ => self.download(session, (&format!("{url}/files"), offset), group, &admit).await?,
+            };
+            for file in rest {
+                self.download(session, (&own_url(file), 0), &[file], &admit).await?;
+            }
+            Ok::<_, Failure>(())
+        };
+        stream::iter(groups).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
         links.create();
         Ok(())
     }
 
-    /// Saves the files whose contents `url` serves one after another, except those that it does not `admit`.
+    /// Saves the files whose contents `url` serves one after another from `offset`, except those that it does not `admit`.
     ///
     /// If the download ends at a lost file, this returns the remaining ones, which have to be tried one by one.
     async fn download<'f>(
         &self,
         session: &Session,
-        url: &str,
-        files: &'f [&'f TaskOutput],
+        (url, mut offset): (&str, u64),
+        mut files: &'f [&'f TaskOutput],
         admit: &unpack::Admit<'_>,
     ) -> Result<&'f [&'f TaskOutput], Failure> {
-        if self.declared.is_none() && files.iter().all(|file| admit(file).is_ok() && self.keep_existing(file).is_some())
+        let _permit = self.downloads.acquire().await;
+        while let [first, rest @ ..] = files
+            && self.save_from_disk(first, admit).is_some()
         {
-            return Ok(&[]);
+            (offset, files) = (offset + first.entry.bytes, rest);
         }
-        let mut unpacker = Unpacker::new(self, files, admit);
+        while let [rest @ .., last] = files
+            && !rest.is_empty()
+            && self.save_from_disk(last, admit).is_some()
+        {
+            files = rest;
+        }
+        let (mut unpacker, end) = (Unpacker::new(self, files, admit), offset + size(files));
         let mut received = unpacker.write(&[]);
-        if received.is_ok() && !unpacker.rest().is_empty() {
-            received = session.client.receive(url, &mut |chunk| unpacker.write(chunk)).await.map(drop);
+        while received.is_ok() && !unpacker.rest().is_empty() {
+            let range = end - size(unpacker.rest())..end;
+            match session.client.receive(url, range, &mut |chunk| unpacker.write(chunk)).await {
+                Err(forge_client::Error::DigestMismatch(_)) => drop(session.client.avoid_store()),
+                ended => {
+                    received = ended.map(drop);
+                    break;
+                }
+            }
         }
         match received {
             Ok(()) if unpacker.rest().is_empty() => Ok(&[]),
@@ -169,13 +207,25 @@ impl Save {
         Ok(())
     }
 
-    /// Counts a file as saved if it is there already.
-    fn keep_existing(&self, file: &TaskOutput) -> Option<()> {
-        self.folder.has(&file.saved_path).then_some(())?;
+    /// Saves a file without a download if its contents are there already.
+    fn save_from_disk(&self, file: &TaskOutput, admit: &unpack::Admit<'_>) -> Option<()> {
+        (admit(file).is_ok() && self.folder.has(&file.saved_path)).then_some(())?;
         let existing = self.folder.stage(&file.saved_path, false).ok()?.existing().ok()??;
-        let found =
-            existing.metadata().ok().filter(|_| hash(&existing).is_ok_and(|hash| has_digest(&file.entry, hash)))?;
-        self.tally().count((found.dev(), found.ino()), found.len());
+        let found = existing.metadata().ok().filter(|found| {
+            found.len() == file.entry.bytes && hash(&existing).is_ok_and(|hash| has_digest(&file.entry, hash))
+        })?;
+        if self.declared.is_none() {
+            self.tally().count((found.dev(), found.ino()), found.len());
+            return Some(());
+        }
+        // It is replaced like any other, because `make` looks at its modification time.
+        let (files, mut reader) = ([file], io::BufReader::with_capacity(1 << 20, existing));
+        let mut unpacker = Unpacker::new(self, &files, admit);
+        reader.rewind().ok()?;
+        while !unpacker.rest().is_empty() {
+            unpacker.write(io::BufRead::fill_buf(&mut reader).ok().filter(|chunk| !chunk.is_empty())?).ok()?;
+            io::BufRead::consume(&mut reader, 1 << 20);
+        }
         Some(())
     }
 
@@ -247,6 +297,10 @@ impl Tally {
 
 fn has_digest(entry: &FileEntry, hash: blake3::Hash) -> bool {
     entry.digest == Some(Digest(hash.into()).to_string())
+}
+
+fn size(files: &[&TaskOutput]) -> u64 {
+    files.iter().map(|file| file.entry.bytes).sum()
 }
 
 fn hash(mut file: &File) -> io::Result<blake3::Hash> {

@@ -58,7 +58,7 @@ async fn save(
     documents.iter().for_each(|(name, contents)| save.write(name, contents));
     let download = async |file: &TaskOutput| {
         let url = format!("/v1/blobs/{}", file.entry.digest.as_deref().unwrap_or_default());
-        save.download(session, &url, &[file], &|_| Ok(())).await.map(drop)
+        save.download(session, (&url, 0), &[file], &|_| Ok(())).await.map(drop)
     };
     futures::stream::iter(&files).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
     let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.saved_path));

@@ -18,11 +18,12 @@ pub struct Unpacker<'a> {
     /// The first of the `rest` once it has been started, or why its bytes are being discarded.
     staged: Option<io::Result<Staged>>,
     hasher: blake3::Hasher,
+    has_retried: bool,
 }
 
 impl<'a> Unpacker<'a> {
     pub fn new(save: &'a Save, files: &'a [&'a TaskOutput], admit: &'a Admit<'a>) -> Unpacker<'a> {
-        Unpacker { save, admit, rest: files, staged: None, hasher: blake3::Hasher::new() }
+        Unpacker { save, admit, rest: files, staged: None, hasher: blake3::Hasher::new(), has_retried: false }
     }
 
     /// Returns the files that are not complete yet.
@@ -31,6 +32,8 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Takes the next bytes. Empty files are saved as soon as it is their turn.
+    ///
+    /// The first file with the wrong digest is an [`Error::DigestMismatch`], after which it expects that file again.
     pub fn write(&mut self, mut chunk: &[u8]) -> Result<(), Error> {
         while let [file, rest @ ..] = self.rest {
             let stage =
@@ -45,6 +48,14 @@ impl<'a> Unpacker<'a> {
             if self.hasher.update(part).count() < file.entry.bytes {
                 self.staged = Some(staged);
                 return Ok(());
+            }
+            if !has_digest(&file.entry, self.hasher.finalize())
+                && !part.is_empty()
+                && !std::mem::replace(&mut self.has_retried, true)
+            {
+                return Err(Error::DigestMismatch(forge_event::Digest(
+                    std::mem::take(&mut self.hasher).finalize().into(),
+                )));
             }
             self.save.note(&file.saved_path, staged.and_then(|staged| self.commit(file, staged)));
             self.hasher.reset();

@@ -4,6 +4,7 @@ use crate::terminal::fail::{Failure, OTHER};
 use forge_api::task_log::{LogChunk, LogStream};
 use forge_client::{Client, Request, path};
 
+#[derive(Clone)]
 pub struct LogReader {
     path: String,
     offset: u64,
@@ -47,6 +48,29 @@ impl LogReader {
 
     pub fn offset(&self) -> u64 {
         self.offset
+    }
+
+    /// Like [`LogReader::next`], but reads every attempt to its end, as if they were one run. Cancel safe.
+    pub async fn next_of_all(&mut self, client: &Client) -> Result<Part, Failure> {
+        let attempt = self.attempt.unwrap_or(1);
+        let (mut latest, mut earlier) = (self.clone(), self.clone());
+        let part = latest.next(client).await?;
+        match latest.attempt {
+            Some(found) if found > attempt => earlier.pin(attempt),
+            Some(found) if found == attempt => {
+                *self = latest;
+                return Ok(part);
+            }
+            _ => return Ok(Part::default()),
+        }
+        let part = match earlier.next(client).await {
+            // Its agent was gone before it could deliver its logs.
+            Err(failure) if failure.code() == forge_api::Code::NotFound.name() => Part::default(),
+            part => part?,
+        };
+        (self.attempt, self.offset) =
+            if part.has_more { (Some(attempt), earlier.offset) } else { (Some(attempt + 1), 0) };
+        Ok(Part { has_more: true, is_restart: false, is_complete: false, ..part })
     }
 
     pub async fn next(&mut self, client: &Client) -> Result<Part, Failure> {

@@ -1,12 +1,13 @@
 //! The input files of a job with tasks, and the output files of each task.
 
-use super::super::blob_download::{REPR_DIGEST, digest_field};
+use super::super::blob_download::{REPR_DIGEST, digest_field, redirect_to_store};
 use super::super::blob_request::read_slice;
 use super::table::TaskTable;
 use super::task_number;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
+use crate::storage::blobs::Owner;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -43,6 +44,7 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 304, description = "Not modified"),
+        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the contents")),
     security(("key" = ["blobs"])))]
 pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>) -> ApiResult {
@@ -65,6 +67,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
     responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 304, description = "Not modified"),
+        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the file")),
     security(("key" = ["jobs:read"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
@@ -89,6 +92,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
     responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 304, description = "Not modified"),
+        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the contents")),
     security(("key" = ["jobs:read"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
@@ -129,6 +133,14 @@ impl Download {
             Some(None) => return Ok(response::range_not_satisfiable(bytes)),
             range => range.flatten(),
         };
+        // The store's URL is for a whole blob, and a pack also holds the files of other tasks.
+        if let [Slice { digest, offset: 0, bytes }] = self.slices[..]
+            && Owner::Project(project).bytes_of(request.hub(), &digest).is_ok_and(|size| size == Some(bytes))
+            && let Some(redirect) =
+                redirect_to_store(&request.rest.blobs, &request.method, &request.headers, &digest).await
+        {
+            return Ok(redirect);
+        }
         let wanted = range.map_or(0..bytes, |(first, last)| first..last + 1);
         let expected = (self.path.is_some() && wanted == (0..bytes)).then_some((self.digest, bytes));
         let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };

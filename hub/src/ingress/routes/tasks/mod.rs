@@ -66,10 +66,17 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns one task of a job, with all its outputs.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
-    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
     responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
-    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (wait, view) = (LongPoll::parse(&request)?, request.wait_for_consistency().await?.with_job(&id)?);
+    if let Some(wait) = wait {
+        let job = view.find(|world| request.job(world, &id).map(|(job, _)| job))?;
+        wait.until(&request, |world| world.jobs.open(job).is_none()).await;
+        request.recheck_key()?;
+    }
+    let (view, table) = TaskTable::in_view(&request, view, &id)?;
     let number = task_number(&table, &n)?;
     let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX, ATTEMPTS_MAX)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))

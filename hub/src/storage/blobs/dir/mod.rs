@@ -159,6 +159,11 @@ impl BlobDir {
         if_exists(fs::remove_file(part)).map(drop)
     }
 
+    /// Opens a partial upload, if it exists.
+    pub(super) fn open_upload(&self, owner: &str, digest: &Digest) -> io::Result<Option<File>> {
+        if_exists(File::open(self.upload_path(owner, digest)))
+    }
+
     /// Starts or resumes an upload. `owner` isolates the uploads of different projects.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ impl TestHub {
     pub async fn manual_agent(&mut self, folder: &Path) -> ManualAgent {
         let agent = self.enrol(folder).await;
         let key = Identity::load(&folder.join("agent.key")).expect("an enrolled agent has a key file");
-        let mut config = key.client_config(ALPN_AGENT, self.address.public_key);
+        let mut config = key.client_config(ALPN_AGENT, &[self.address.public_key]);
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(attempt_streams_max(1).into())

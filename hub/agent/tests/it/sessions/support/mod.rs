@@ -59,7 +59,11 @@ impl TestHub {
         let identity = Arc::new(Identity::from_seed([3; 32]));
         let listener = dispatcher::AgentListener::bind(&identity, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
             .expect("bind a socket");
-        let address = HubAddress { address: listener.address().to_string(), public_key: identity.public_key() };
+        let address = HubAddress {
+            address: listener.address().to_string(),
+            url: String::new(),
+            public_key: identity.public_key(),
+        };
         let committed = Arc::new(CommittedWorld::default());
         let log = MemoryLog::new(committed.clone());
         let clock = Clock::system();

@@ -1,0 +1,247 @@
+//! Connects to the nearest node: over UDP if that works, and otherwise through a WebSocket on its REST port.
+
+use forge_client::cause_of;
+use forge_network::{ConnectionSettings, Identity, TLS_NAME, bind_endpoint, round_trips, tunnel};
+use forge_protocol::limits::{IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, attempt_streams_max};
+use forge_protocol::{CloseCode, HubAddress, TUNNEL_PATH};
+use futures::future::{ok, ready, select_ok};
+use futures::{FutureExt, SinkExt, StreamExt};
+use quinn::{ClientConfig, Connection, Endpoint, EndpointConfig};
+use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{self, Message, handshake};
+
+const UDP_DEADLINE: Duration = round_trips(5);
+/// Allows for the handshakes of TCP, a proxy, TLS, WebSocket and QUIC.
+const TUNNEL_DEADLINE: Duration = round_trips(8);
+/// How long UDP is tried alone. QUIC repeats its first packet after a second.
+const UDP_HEAD_START: Duration = Duration::from_millis(1500);
+/// How long the preferred nodes are tried alone.
+const PREFERRED_HEAD_START: Duration = Duration::from_secs(2);
+/// The delay between dialling one node and the next. Of nodes that are about equally near, the first therefore wins.
+const STAGGER: Duration = Duration::from_millis(20);
+/// Maximum concurrent connection attempts per process. Without a limit, thousands of agents starting together would all
+/// time out.
+const DIALS_MAX: usize = 64;
+const SETTINGS: ConnectionSettings = ConnectionSettings {
+    streams_max: attempt_streams_max(1),
+    stream_window_bytes: 256 * 1024,
+    window_bytes: 2 * 1024 * 1024,
+    idle_timeout: Duration::from_millis(IDLE_TIMEOUT_MS),
+    keep_alive: Some(Duration::from_millis(KEEP_ALIVE_MS)),
+};
+
+/// Why a hub cannot be reached.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("cannot open a UDP socket")]
+    Socket(#[source] io::Error),
+    #[error("cannot resolve {address}")]
+    Resolve { address: String, source: io::Error },
+    #[error("{address} did not respond over UDP within {UDP_DEADLINE:?}")]
+    Deadline { address: String },
+    #[error("cannot connect to {address}")]
+    Connect { address: String, source: quinn::ConnectError },
+    #[error("the connection to {address} failed{}", handshake_hint(.source))]
+    Connection { address: String, source: quinn::ConnectionError },
+    #[error("cannot open a tunnel to {url}: {cause}")]
+    Tunnel { url: String, cause: String },
+    #[error("{udp}; {tunnel}; check that the hub is running, and set HTTPS_PROXY if this network needs a proxy")]
+    Both { udp: Box<DialError>, tunnel: Box<DialError> },
+}
+
+/// Returns advice if this side rejected the hub in the TLS handshake. Source: RFC 9001, section 4.8.
+fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
+    match error {
+        quinn::ConnectionError::TransportError(error) if u64::from(error.code) >> 8 == 1 => {
+            " (check that the node there belongs to the cluster that issued the agent's token)"
+        }
+        _ => "",
+    }
+}
+
+/// The sockets and tunnels of a process.
+#[derive(Debug)]
+pub(crate) struct Dialer {
+    dials: Semaphore,
+    v4: Mutex<Option<Endpoint>>,
+    v6: Mutex<Option<Endpoint>>,
+    /// Tells the tunnels to close. Each has a receiver.
+    tunnels: watch::Sender<()>,
+}
+
+impl Default for Dialer {
+    fn default() -> Dialer {
+        let (v4, v6, tunnels) = Default::default();
+        Dialer { dials: Semaphore::new(DIALS_MAX), v4, v6, tunnels }
+    }
+}
+
+impl Dialer {
+    /// Connects to whichever of `hubs` responds first, as in RFC 8305. There must be at least one.
+    ///
+    /// The node may have the key of any of them, because a load balancer can put them all behind one address.
+    pub async fn connect<'h>(
+        &self,
+        key: &Identity,
+        alpn: &[u8],
+        hubs: &'h [HubAddress],
+        is_preferred: impl Fn(&HubAddress) -> bool,
+    ) -> Result<(Connection, &'h HubAddress), DialError> {
+        let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
+        config.transport_config(Arc::new(SETTINGS.transport_config()));
+        let (config, has_preference) = (&config, hubs.iter().any(&is_preferred));
+        // Starting at a random node spreads a fleet over those that are equally near.
+        let order = hubs.iter().cycle().skip(rand::random_range(0..hubs.len())).take(hubs.len());
+        let attempts = Vec::from_iter(order.zip(0..).map(|(hub, position)| {
+            let delay = STAGGER * position + PREFERRED_HEAD_START * u32::from(has_preference && !is_preferred(hub));
+            Box::pin(async move {
+                sleep(delay).await;
+                self.dial(config, hub).await.map(|connection| (connection, hub))
+            })
+        }));
+        let _permit = self.dials.acquire().await;
+        select_ok(attempts).await.map(|(connected, _)| connected)
+    }
+
+    async fn dial(
+        &self,
+        config: &ClientConfig,
+        HubAddress { address, url, .. }: &HubAddress,
+    ) -> Result<Connection, DialError> {
+        match (address.is_empty(), url.is_empty()) {
+            (true, _) => return self.tunnel(config, url).await,
+            (_, true) => return self.udp(config, address).await,
+            _ => {}
+        }
+        let mut udp = pin!(self.udp(config, address));
+        let mut tunnel = pin!(async {
+            sleep(UDP_HEAD_START).await;
+            let tunnelled = self.tunnel(config, url).await?;
+            // UDP may only have failed because the node or the network was still down.
+            let direct = timeout(2 * tunnelled.rtt() + 5 * STAGGER, self.udp(config, address)).await;
+            Ok(direct.ok().and_then(Result::ok).unwrap_or(tunnelled))
+        });
+        let both = |udp, tunnel| DialError::Both { udp: Box::new(udp), tunnel: Box::new(tunnel) };
+        tokio::select! { biased;
+            direct = &mut udp => match direct {
+                Ok(_) | Err(DialError::Connection { .. }) => direct,
+                Err(udp) => tunnel.await.map_err(|tunnel| both(udp, tunnel)),
+            },
+            tunnelled = &mut tunnel => match tunnelled {
+                Ok(_) => tunnelled,
+                Err(tunnel) => udp.await.map_err(|udp| both(udp, tunnel)),
+            },
+        }
+    }
+
+    /// Connects to whichever of a name's IP addresses responds first.
+    async fn udp(&self, config: &ClientConfig, address: &str) -> Result<Connection, DialError> {
+        let unresolved = |source| DialError::Resolve { address: address.into(), source };
+        let dial = async {
+            let attempts = Vec::from_iter(tokio::net::lookup_host(address).await.map_err(unresolved)?.map(|to| {
+                async move { handshake(&self.endpoint(to).map_err(DialError::Socket)?, config, to, address).await }
+                    .boxed()
+            }));
+            if attempts.is_empty() {
+                return Err(unresolved(io::ErrorKind::NotFound.into()));
+            }
+            select_ok(attempts).await.map(|(connection, _)| connection)
+        };
+        timeout(UDP_DEADLINE, dial).await.unwrap_or_else(|_| Err(DialError::Deadline { address: address.into() }))
+    }
+
+    async fn tunnel(&self, config: &ClientConfig, url: &str) -> Result<Connection, DialError> {
+        let failed = |cause| DialError::Tunnel { url: url.into(), cause };
+        let dial = async {
+            let (sink, messages) = websocket(url).await.map_err(failed)?.split();
+            let sink = sink.with(|datagram| ok::<_, tungstenite::Error>(Message::Binary(datagram)));
+            let datagrams = messages.scan((), |(), message| ready(message.ok().map(Message::into_data)));
+            let (endpoint, carry) = tunnel::endpoint(None, sink, datagrams);
+            let (mut carry, mut closing) = (carry.boxed(), self.tunnels.subscribe());
+            let connection = tokio::select! { biased;
+                connection = handshake(&endpoint, config, tunnel::PEER, url) => connection?,
+                () = &mut carry => return Err(failed("it was closed during the handshake".into())),
+            };
+            tokio::spawn(async move {
+                let close = async { closing.changed().await.ok().map(|()| close(&endpoint))?.map(Some).await };
+                tokio::select! { biased;
+                    () = carry => {}
+                    () = endpoint.wait_idle() => {}
+                    Some(()) = close => {}
+                }
+            });
+            Ok(connection)
+        };
+        timeout(TUNNEL_DEADLINE, dial).await.unwrap_or_else(|_| Err(failed("timed out".into())))
+    }
+
+    /// Closes all connections, and waits until their hubs have been told.
+    pub async fn close(&self) {
+        self.tunnels.send_replace(());
+        let take = |slot: &Mutex<Option<Endpoint>>| slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        for endpoint in [take(&self.v4), take(&self.v6)].into_iter().flatten() {
+            close(&endpoint).await;
+        }
+        self.tunnels.closed().await;
+    }
+
+    fn endpoint(&self, to: SocketAddr) -> io::Result<Endpoint> {
+        let (slot, any) = match to {
+            SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
+            SocketAddr::V6(_) => (&self.v6, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))),
+        };
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        match slot.as_ref() {
+            Some(endpoint) => Ok(endpoint.clone()),
+            None => Ok(slot.insert(bind_endpoint(any, EndpointConfig::default(), None)?).clone()),
+        }
+    }
+}
+
+async fn close(endpoint: &Endpoint) {
+    endpoint.close(CloseCode::GoingAway.number().into(), CloseCode::GoingAway.phrase().as_bytes());
+    endpoint.wait_idle().await;
+}
+
+async fn handshake(
+    from: &Endpoint,
+    config: &ClientConfig,
+    to: SocketAddr,
+    name: &str,
+) -> Result<Connection, DialError> {
+    let connecting = from.connect_with(config.clone(), to, TLS_NAME);
+    let connecting = connecting.map_err(|source| DialError::Connect { address: name.into(), source })?;
+    connecting.await.map_err(|source| DialError::Connection { address: name.into(), source })
+}
+
+/// Opens the WebSocket of the node at `url`, through the proxy that the environment names, if any.
+async fn websocket(url: &str) -> Result<WebSocketStream<reqwest::Upgraded>, String> {
+    // Fails if the embedding application has already installed a provider, which is fine.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let cause = |error| cause_of(&error);
+    // An agent that enrols does not have the cluster's CA yet, and needs none: this carries nothing but QUIC, whose
+    // handshake checks the node's pinned key.
+    let client = reqwest::Client::builder().tls_backend_rustls().tls_danger_accept_invalid_certs(true);
+    let client = client.http1_only().redirect(reqwest::redirect::Policy::none()).build().map_err(cause)?;
+    let request = client.get(format!("{url}{TUNNEL_PATH}")).header(CONNECTION, "upgrade").header(UPGRADE, "websocket");
+    let request =
+        request.header(SEC_WEBSOCKET_VERSION, 13).header(SEC_WEBSOCKET_KEY, handshake::client::generate_key());
+    let response = request.send().await.map_err(cause)?;
+    if response.status() != reqwest::StatusCode::SWITCHING_PROTOCOLS {
+        let hint = if response.status().is_client_error() { " (a proxy has to allow WebSockets)" } else { "" };
+        return Err(format!("HTTP {}{hint}", response.status()));
+    }
+    let limit = Some(tunnel::MESSAGE_BYTES_MAX);
+    let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+    let config = config.write_buffer_size(tunnel::BUFFER_BYTES).max_write_buffer_size(4 * tunnel::BUFFER_BYTES);
+    Ok(WebSocketStream::from_raw_socket(response.upgrade().await.map_err(cause)?, Role::Client, Some(config)).await)
+}

@@ -1,0 +1,66 @@
+//! An address that the cluster does not advertise: that of a reverse proxy, or of a hub that has moved or was restored.
+//!
+//! The agent trusts a hub for its key, not for its address, so any known key is good at any address.
+
+use forge_event::digest::unhex;
+use forge_protocol::HubAddress;
+use std::str::FromStr;
+
+/// A hub address supplied by the agent's owner, written `HOST:PORT` or `https://HOST[:PORT]`, and optionally `/KEY`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PreferredHub {
+    /// Either this or `url` is empty.
+    address: String,
+    url: String,
+    /// Needed only if the agent does not know the node.
+    public_key: Option<[u8; 32]>,
+}
+
+impl FromStr for PreferredHub {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<PreferredHub, &'static str> {
+        const ADDRESS: &str =
+            "expected a URL such as https://hub.example.org, or a UDP address such as hub.example.org:7401";
+        let keyed = text.rsplit_once('/').and_then(|(place, key)| Some((place, Some(unhex(key)?))));
+        let (place, public_key) = keyed.unwrap_or((text.trim_end_matches('/'), None));
+        if place.contains("://") {
+            reqwest::Url::parse(place).ok().filter(|url| matches!(url.scheme(), "https" | "http")).ok_or(ADDRESS)?;
+            return Ok(PreferredHub { address: String::new(), url: place.into(), public_key });
+        }
+        if place.contains('/') {
+            return Err("expected 64 hex digits after `/`");
+        }
+        let is_valid = |(host, port): &(&str, &str)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0);
+        place.rsplit_once(':').filter(is_valid).ok_or(ADDRESS)?;
+        Ok(PreferredHub { address: place.into(), url: String::new(), public_key })
+    }
+}
+
+impl PreferredHub {
+    pub(crate) fn is(&self, hub: &HubAddress) -> bool {
+        (&hub.address, &hub.url) == (&self.address, &self.url)
+    }
+
+    /// Puts this hub at the front of `known`, which is not empty.
+    pub(crate) fn add_to(&self, known: &mut Vec<HubAddress>) {
+        let public_key = self.public_key.unwrap_or(known[0].public_key);
+        known.retain(|other| !self.is(other));
+        known.insert(0, HubAddress { address: self.address.clone(), url: self.url.clone(), public_key });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_needs_a_port_or_a_scheme_and_may_have_a_key() {
+        let key = |text: &str| text.parse::<PreferredHub>().map(|hub| hub.public_key).ok();
+        for place in ["[::1]:7401", "https://hub", "https://hub:7400/forge"] {
+            assert_eq!(key(place), Some(None));
+            assert_eq!(key(&format!("{place}/{}", "07".repeat(32))), Some(Some([7; 32])));
+        }
+        assert_eq!(["hub", ":7401", "ftp://hub:7400", "hub:7401/07"].map(key), [None; 4]);
+    }
+}

@@ -1,0 +1,178 @@
+//! Downloads. Over a long link, one is split into ranges that travel in parallel and are passed on in order.
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::link::{DOWNLOAD_CONNECTIONS_MAX, SMALL_BYTES_MAX, STALL_TIMEOUT};
+use crate::transfer::{Transfer, header, successful, with_idle_timeout};
+use forge_api::blob::DIRECT_HEADER;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use reqwest::{Method, Response, StatusCode};
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The range of everything that a path serves.
+pub const WHOLE: Range<u64> = 0..u64::MAX;
+/// Bounds of the size of a piece. It stays in memory until those before it have arrived.
+const PIECE_BYTES_MIN: u64 = 64 << 10;
+const PIECE_BYTES_MAX: u64 = 8 << 20;
+/// The time of a smaller download says more about the delay than about the bandwidth.
+const MEASURED_BYTES_MIN: u64 = 1 << 20;
+
+/// Receives the chunks of a download, in order and once each.
+pub type Sink<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send);
+
+impl Client {
+    /// Passes a range of what `path` serves to `sink`, and returns its size. The range is cut off at the end.
+    ///
+    /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`].
+    pub fn receive<'a>(&'a self, path: &'a str, range: Range<u64>, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let (link, mut rest) = (&self.link, range.clone());
+            let is_large = rest.end - rest.start >= MEASURED_BYTES_MIN;
+            if is_large {
+                self.choose_node().await;
+            }
+            if rest.end == WHOLE.end || (is_large && link.delay().is_none()) {
+                // A small first piece reveals both the size and the delay.
+                let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false) };
+                rest = first.download(self, path, sink).await?;
+            }
+            let (bytes, end) = (rest.end - rest.start, rest.end);
+            let idle_count = link.downloads.available_permits().max(1) as u64;
+            let step = bytes.div_ceil(idle_count).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
+            let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN);
+            if !link.is_long() || bytes <= step || end == WHOLE.end {
+                return Ok(piece(rest).download(self, path, sink).await?.start - range.start);
+            }
+            let mut received = rest.start - range.start;
+            // Permits are taken in order, so no piece waits for one that a later piece holds.
+            let pieces = stream::iter(rest.step_by(step as usize)).then(|start| {
+                link.pieces.acquire().map(move |permit| piece(start..end.min(start + step)).buffer(self, path, permit))
+            });
+            let mut pieces = pieces.buffered(DOWNLOAD_CONNECTIONS_MAX).boxed();
+            while let Some((buffer, _permit)) = pieces.try_next().await? {
+                sink(&buffer)?;
+                received += buffer.len() as u64;
+            }
+            Ok(received)
+        })
+    }
+
+    /// Stops downloading from the cluster's object store for a while, so that the hub verifies and repairs what it serves.
+    ///
+    /// Returns whether the store has been used, in which case a download with the wrong digest is worth one more try.
+    pub fn avoid_store(&self) -> bool {
+        self.link.avoid_store()
+    }
+
+    /// Returns the rate of recent large downloads, in bytes per second.
+    pub fn bandwidth(&self) -> Option<u64> {
+        self.link.bandwidth()
+    }
+}
+
+/// A range that one connection downloads.
+struct Piece {
+    /// What is still wanted. It is cut off once the size is known.
+    rest: Range<u64>,
+    /// How much of that is requested. All of it is taken from a server that does not support ranges.
+    until: u64,
+    is_measured: bool,
+}
+
+impl Piece {
+    fn new(rest: Range<u64>, is_measured: bool) -> Piece {
+        Piece { until: rest.end, rest, is_measured }
+    }
+
+    /// Downloads into memory, which `permit` accounts for.
+    async fn buffer<P>(self, client: &Client, path: &str, permit: P) -> Result<(Vec<u8>, P)> {
+        let mut buffer = Vec::with_capacity((self.rest.end - self.rest.start) as usize);
+        let append: Sink<'_> = &mut |chunk| {
+            buffer.extend_from_slice(chunk);
+            Ok(())
+        };
+        self.download(client, path, append).await?;
+        Ok((buffer, permit))
+    }
+
+    /// Returns what is still wanted afterwards.
+    async fn download(mut self, client: &Client, path: &str, sink: Sink<'_>) -> Result<Range<u64>> {
+        let mut transfer = Transfer::new(client, path);
+        while self.rest.start < self.until {
+            let start = self.rest.start;
+            let attempt = self.attempt(&transfer, sink).await;
+            if self.rest.start > start {
+                transfer.progress(Duration::ZERO);
+            }
+            if let Err(error) = attempt {
+                transfer.retry(error).await?;
+            }
+        }
+        Ok(self.rest)
+    }
+
+    async fn attempt(&mut self, transfer: &Transfer<'_>, sink: Sink<'_>) -> Result<()> {
+        let (link, range) = (&transfer.client.link, format!("bytes={}-{}", self.rest.start, self.until - 1));
+        let (http, _permit) = link.connection(self.until - self.rest.start, &link.downloads).await;
+        let (request, is_direct) =
+            (transfer.request_on(http, Method::GET).header("range", &range), link.accepts_store());
+        let response = transfer.ask(request.header(DIRECT_HEADER, u16::from(is_direct))).await?;
+        let Some(url) = header(&response, "location").filter(|_| is_direct && response.status().is_redirection())
+        else {
+            return self.read(transfer, response, sink).await;
+        };
+        let stored =
+            async { timeout(STALL_TIMEOUT, link.store()?.get(url).header("range", range).send()).await.ok()?.ok() };
+        if let Some(response) = stored.await.filter(|response| response.status().is_success()) {
+            match self.read(transfer, response, sink).await {
+                Err(Error::ConnectionLost(_)) => {}
+                done => return done,
+            }
+        }
+        link.avoid_store();
+        Ok(())
+    }
+
+    async fn read(&mut self, transfer: &Transfer<'_>, response: Response, sink: Sink<'_>) -> Result<()> {
+        let (mut skip, is_whole) = (0, response.status() == StatusCode::OK);
+        let size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
+        if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
+            self.cut_off(0);
+            return Ok(());
+        } else if is_whole {
+            (skip, self.until) = (self.rest.start, self.rest.end);
+        }
+        let mut chunks = with_idle_timeout(successful(response).await?.bytes_stream(), STALL_TIMEOUT);
+        self.cut_off(size.unwrap_or(WHOLE.end));
+        let mut since = Instant::now();
+        // Reading to the end lets the connection be used again.
+        while let Some(chunk) = chunks.try_next().await?.filter(|_| self.rest.start < self.until) {
+            if self.is_measured {
+                transfer
+                    .client
+                    .link
+                    .record_download(chunk.len() as u64, std::mem::replace(&mut since, Instant::now())..since);
+            }
+            let skipped = skip.min(chunk.len() as u64);
+            let count = (chunk.len() as u64 - skipped).min(self.until - self.rest.start);
+            sink(&chunk[skipped as usize..][..count as usize])?;
+            (skip, self.rest.start) = (skip - skipped, self.rest.start + count);
+        }
+        if is_whole {
+            self.cut_off(0);
+        }
+        if self.rest.start < self.until {
+            Err(Error::ConnectionLost("the response ended early".into()))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn cut_off(&mut self, size: u64) {
+        self.rest.end = size.clamp(self.rest.start, self.rest.end);
+        self.until = self.until.min(self.rest.end);
+    }
+}

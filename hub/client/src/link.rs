@@ -1,0 +1,175 @@
+//! A client's connections, and what they reveal about the network: its delay and its bandwidth.
+//!
+//! Small requests share one HTTP/2 connection. Files go over a pool of HTTP/1.1 connections, because one TCP connection
+//! fills neither a long link, where its buffer limits it, nor a lossy one, where its congestion window does.
+
+use crate::config::Config;
+use crate::error::{Error, Result, cause_of};
+use reqwest::redirect::Policy;
+use reqwest::{Certificate, ClientBuilder, StatusCode};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+/// A connection has stalled if nothing has moved for this long.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Allows for the handshakes of TCP, a proxy and TLS at 300 ms, with lost packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Shorter, because the hub can stand in for its object store.
+const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the hub does that after the store has failed.
+const STORE_PAUSE: Duration = Duration::from_secs(600);
+/// A body of up to this size is small. The shared connection carries no more than this at a time.
+pub const SMALL_BYTES_MAX: u64 = 32 << 10;
+/// Maximum numbers of pooled connections in use. Small bodies have their own, so that they never wait for large ones.
+const SMALL_CONNECTIONS_MAX: usize = 32;
+pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
+const UPLOAD_CONNECTIONS_MAX: usize = 8;
+/// With less delay, one connection fills the link.
+const LONG_DELAY_MIN: Duration = Duration::from_millis(20);
+/// The bandwidth is updated after this much time or data.
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
+const SAMPLE_BYTES: u64 = 32 << 20;
+
+pub struct Link {
+    pub shared: reqwest::Client,
+    pool: reqwest::Client,
+    store: OnceLock<Option<reqwest::Client>>,
+    shared_bytes: Semaphore,
+    small: Semaphore,
+    pub downloads: Semaphore,
+    pub uploads: Semaphore,
+    /// Limits the pieces in memory, including those that wait for an earlier one.
+    pub pieces: Semaphore,
+    seen: Mutex<Seen>,
+}
+
+#[derive(Default)]
+struct Seen {
+    delay: Option<Duration>,
+    bandwidth: Option<u64>,
+    /// The current sample of the bandwidth: its bytes, its time, and when that was last extended.
+    sample: (u64, Duration, Option<Instant>),
+    has_used_store: bool,
+    store_failed_at: Option<Instant>,
+}
+
+fn builder() -> ClientBuilder {
+    // An object store needs other root certificates, so a download follows that redirect itself.
+    let redirects = Policy::custom(|redirect| match redirect.status() {
+        StatusCode::TEMPORARY_REDIRECT => redirect.stop(),
+        _ => Policy::default().redirect(redirect),
+    });
+    let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirects);
+    builder.tls_backend_rustls().user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
+}
+
+impl Link {
+    pub fn new(config: &Config) -> Result<Link> {
+        // Fails only if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
+        let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
+        let needs_system_roots = (config.ca_pem.is_none() || config.trusts_system_roots)
+            && config.nodes.iter().any(|url| url.starts_with("https:"));
+        let build = |builder: fn() -> ClientBuilder| {
+            // The system's root certificates may be missing.
+            let http = needs_system_roots.then(|| builder().tls_certs_merge(ca.clone()).build().ok()).flatten();
+            http.map_or_else(|| builder().tls_certs_only(ca.clone()).build(), Ok).map_err(invalid_ca)
+        };
+        Ok(Link {
+            shared: build(builder)?,
+            pool: build(|| builder().http1_only())?,
+            store: OnceLock::new(),
+            shared_bytes: Semaphore::new(SMALL_BYTES_MAX as usize),
+            small: Semaphore::new(SMALL_CONNECTIONS_MAX),
+            downloads: Semaphore::new(DOWNLOAD_CONNECTIONS_MAX),
+            uploads: Semaphore::new(UPLOAD_CONNECTIONS_MAX),
+            pieces: Semaphore::new(2 * DOWNLOAD_CONNECTIONS_MAX),
+            seen: Mutex::default(),
+        })
+    }
+
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a connection for a body of this size. A large one counts against `limit`.
+    pub async fn connection<'l>(
+        &'l self,
+        bytes: u64,
+        limit: &'l Semaphore,
+    ) -> (&'l reqwest::Client, SemaphorePermit<'l>) {
+        let is_small = bytes <= SMALL_BYTES_MAX;
+        if is_small && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32) {
+            return (&self.shared, permit);
+        }
+        (&self.pool, if is_small { &self.small } else { limit }.acquire().await.expect("the semaphore is never closed"))
+    }
+
+    /// Returns the time of the quickest recent response.
+    pub fn delay(&self) -> Option<Duration> {
+        self.seen().delay
+    }
+
+    /// Returns whether it takes several connections to fill the link.
+    pub fn is_long(&self) -> bool {
+        self.delay() >= Some(LONG_DELAY_MIN)
+    }
+
+    pub fn record_delay(&self, time: Duration) {
+        let delay = &mut self.seen().delay;
+        // It rises slowly, because a response can also be late for other reasons.
+        *delay = Some(delay.map_or(time, |known| time.min(known * 5 / 4)));
+    }
+
+    /// Returns the recent rate of all downloads together, in bytes per second.
+    pub fn bandwidth(&self) -> Option<u64> {
+        self.seen().bandwidth
+    }
+
+    /// Records bytes that arrived during `wait`. Waits that overlap count once.
+    pub fn record_download(&self, bytes: u64, wait: std::ops::Range<Instant>) {
+        let Seen { sample: (sum, time, until), bandwidth, .. } = &mut *self.seen();
+        *time += wait.end - until.replace(wait.end).map_or(wait.start, |until| until.max(wait.start));
+        *sum += bytes;
+        if *time >= SAMPLE_TIME || *sum >= SAMPLE_BYTES {
+            let rate = (std::mem::take(sum) as f64 / std::mem::take(time).as_secs_f64()) as u64;
+            *bandwidth = Some(bandwidth.map_or(rate, |known| known.midpoint(rate)));
+        }
+    }
+
+    pub fn accepts_store(&self) -> bool {
+        self.seen().store_failed_at.is_none_or(|at| at.elapsed() > STORE_PAUSE)
+    }
+
+    /// Returns the client for the object store, which trusts the system's root certificates.
+    pub fn store(&self) -> Option<&reqwest::Client> {
+        self.seen().has_used_store = true;
+        self.store.get_or_init(|| builder().connect_timeout(STORE_CONNECT_TIMEOUT).http1_only().build().ok()).as_ref()
+    }
+
+    /// Has the hub serve the next downloads itself. Returns whether any came from the store.
+    pub fn avoid_store(&self) -> bool {
+        let mut seen = self.seen();
+        seen.store_failed_at = Some(Instant::now());
+        seen.has_used_store
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bandwidth_adds_up_parallel_downloads_and_ignores_idle_time() {
+        let (link, start) = (Link::new(&Config::default()).expect("a link"), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        for (bytes, second) in [(300, 0), (700, 0), (1000, 60)] {
+            assert_eq!(link.bandwidth(), None);
+            link.record_download(bytes, at(second)..at(second + 1));
+        }
+        assert_eq!(link.bandwidth(), Some(1000));
+    }
+}

@@ -1,0 +1,211 @@
+//! Uploads. Over a long link, a large one is sent in parallel parts, which the node joins. Each part resumes by itself.
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::transfer::{Transfer, successful};
+use bytes::Bytes;
+use forge_api::Code;
+use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX};
+use forge_api::file::{OCTET_STREAM, content_disposition};
+use futures::future::{BoxFuture, join_all};
+use futures::{StreamExt, stream};
+use reqwest::{Method, RequestBuilder};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
+
+/// A smaller upload is sent without asking what the node has, which would take longer.
+const RESUMED_BYTES_MIN: u64 = 256 << 10;
+/// A smaller upload is not worth the three more round trips that parts take.
+const SPLIT_BYTES_MIN: u64 = 2 << 20;
+/// Size of each read from a file. Small reads cost both sides several times the CPU time.
+const READ_BYTES: u64 = 512 << 10;
+
+/// The contents of a blob to upload.
+#[derive(Clone, Debug)]
+pub enum Upload {
+    Memory(Bytes),
+    /// The first `bytes` of a file.
+    File {
+        file: Arc<File>,
+        bytes: u64,
+    },
+}
+
+impl Upload {
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Upload::Memory(bytes) => bytes.len() as u64,
+            Upload::File { bytes, .. } => *bytes,
+        }
+    }
+
+    /// Reads a range within the contents. Blocks the thread.
+    pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        match self {
+            Upload::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),
+            Upload::File { file, .. } => {
+                let mut buffer = vec![0; (range.end - range.start) as usize];
+                file.read_exact_at(&mut buffer, range.start).map(|()| buffer.into())
+            }
+        }
+    }
+}
+
+/// How long the hub keeps an upload.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Keep {
+    UntilDeleted,
+    /// As long as the jobs that use it.
+    #[default]
+    WithJobs,
+}
+
+/// What an upload needs besides its contents.
+#[derive(Default)]
+pub struct UploadOptions<'a> {
+    /// The name of the file.
+    pub name: Option<&'a str>,
+    pub keep: Keep,
+    /// Is kept at the number of bytes that have been sent, or that the hub had already.
+    pub sent: Arc<AtomicU64>,
+}
+
+impl Client {
+    /// Uploads a blob to its `path`, which may be a signed URL. What the node already has of a large one is not sent again.
+    pub fn put<'a>(
+        &'a self,
+        path: &'a str,
+        contents: &'a Upload,
+        options: UploadOptions<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if contents.bytes() >= SPLIT_BYTES_MIN {
+                self.choose_node().await;
+            }
+            let (transfer, started, mut reached) = (Transfer::new(self, path), Instant::now(), 0);
+            let mut upload = Uploading { transfer, contents, options, is_split: None };
+            while let Err(error) = upload.attempt().await {
+                let sent = upload.options.sent.swap(0, Relaxed);
+                if sent > reached && contents.bytes() >= RESUMED_BYTES_MIN {
+                    reached = sent;
+                    upload.transfer.progress(started.elapsed());
+                }
+                match error {
+                    // Parts need room of their own, and the node may have discarded one.
+                    Error::Problem(problem)
+                        if matches!(problem.code, Code::DigestMismatch | Code::QuotaExceeded)
+                            && upload.is_split == Some(true) =>
+                    {
+                        (upload.is_split, reached) = (Some(false), 0);
+                    }
+                    error => upload.transfer.retry(error).await?,
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+struct Uploading<'a> {
+    transfer: Transfer<'a>,
+    contents: &'a Upload,
+    options: UploadOptions<'a>,
+    /// Is decided by the first response.
+    is_split: Option<bool>,
+}
+
+impl Uploading<'_> {
+    async fn attempt(&mut self) -> Result<()> {
+        let (bytes, link) = (self.contents.bytes(), &self.transfer.client.link);
+        if self.is_split != Some(true) {
+            let offset = if bytes < RESUMED_BYTES_MIN { Some(0) } else { self.offset(None, bytes).await? };
+            let Some(offset) = offset else { return Ok(()) };
+            if !*self.is_split.get_or_insert(offset == 0 && bytes >= SPLIT_BYTES_MIN && link.is_long()) {
+                return self.send(None, 0..bytes, offset).await;
+            }
+        }
+        let this = &*self;
+        let parts = (0..PARTS_MAX).map(|part| async move {
+            let range = bytes * part / PARTS_MAX..bytes * (part + 1) / PARTS_MAX;
+            let Some(offset) = this.offset(Some(part), range.end - range.start).await? else { return Ok(()) };
+            this.send(Some(part), range, offset).await
+        });
+        join_all(parts).await.into_iter().collect::<Result<()>>()?;
+        let join = self.request(&link.shared, None, 0..0).header(JOIN_HEADER, PARTS_MAX);
+        successful(self.transfer.send(join, || 0).await?).await.map(drop)
+    }
+
+    /// Builds the request for a range of the blob or of one of its parts.
+    fn request(&self, http: &reqwest::Client, part: Option<u64>, range: Range<u64>) -> RequestBuilder {
+        let request = self.transfer.request_on(http, Method::PUT);
+        part.into_iter()
+            .fold(request, |request, part| request.header(PART_HEADER, part))
+            .header("content-type", OCTET_STREAM)
+            .header("content-disposition", content_disposition(self.options.name))
+            .header(IMPLICIT_HEADER, u16::from(self.options.keep == Keep::WithJobs))
+            .header("content-length", range.end - range.start)
+            .header("upload-offset", range.start)
+    }
+
+    /// Tries to finish without sending anything. Returns `None` if that worked, and otherwise where to go on.
+    async fn offset(&self, part: Option<u64>, bytes: u64) -> Result<Option<u64>> {
+        let request = self.request(&self.transfer.client.link.shared, part, bytes..bytes);
+        let offset = match successful(self.transfer.ask(request).await?).await {
+            Err(Error::Problem(problem)) if problem.code == Code::OffsetMismatch => {
+                Some(problem.to_value()["upload_offset"].as_u64().filter(|offset| *offset < bytes).unwrap_or(0))
+            }
+            response => response.map(|_| None)?,
+        };
+        self.options.sent.fetch_add(offset.unwrap_or(bytes), Relaxed);
+        Ok(offset)
+    }
+
+    /// Sends `range` of the contents, except for its first `offset` bytes.
+    async fn send(&self, part: Option<u64>, Range { start, end }: Range<u64>, offset: u64) -> Result<()> {
+        let link = &self.transfer.client.link;
+        let (http, _permit) = link.connection(end - start - offset, &link.uploads).await;
+        let source = Arc::new(Source {
+            contents: self.contents.clone(),
+            sent: self.options.sent.clone(),
+            error: OnceLock::new(),
+        });
+        // The connection's task outlives a request that is dropped, and must not go on sending.
+        let weak = Arc::downgrade(&source);
+        let chunks = stream::iter((start + offset..end).step_by(READ_BYTES as usize)).then(move |at| {
+            let source = weak.upgrade().ok_or(io::ErrorKind::ConnectionAborted);
+            async move { source?.read(at..end.min(at + READ_BYTES)).await }
+        });
+        let request = self.request(http, part, offset..end - start).body(reqwest::Body::wrap_stream(chunks));
+        let response = self.transfer.send(request, || source.sent.load(Relaxed)).await;
+        match source.error.get() {
+            Some(error) => {
+                Err(Error::File { path: self.options.name.unwrap_or("upload").into(), error: (*error).into() })
+            }
+            None => successful(response?).await.map(drop),
+        }
+    }
+}
+
+/// What a request's body is read from.
+struct Source {
+    contents: Upload,
+    sent: Arc<AtomicU64>,
+    /// The HTTP client would report this like a failure of the network.
+    error: OnceLock<io::ErrorKind>,
+}
+
+impl Source {
+    async fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        self.sent.fetch_add(range.end - range.start, Relaxed);
+        let read = match self.contents.clone() {
+            memory @ Upload::Memory(_) => memory.read(range),
+            file => tokio::task::spawn_blocking(move || file.read(range)).await?,
+        };
+        read.map_err(|error| (*self.error.get_or_init(|| error.kind())).into())
+    }
+}

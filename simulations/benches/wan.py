@@ -1,0 +1,201 @@
+"""A wide-area network on one machine: a network namespace for each host, joined by a router in a thread of this process.
+
+Needs root, /dev/net/tun, iproute2, nsenter and $FORGE. No packet can leave the namespaces, which vanish with the script.
+KEEP=1 keeps the working folder with all logs.
+
+    hub, far = Host("hub"), Host("far", rtt=150, loss=0.01, down=20, up=5)   # ms, each way, Mbit/s
+    start_hub(hub); start_agent(far, cpus=4)
+    hub.forge("run", "--", "true")
+
+A host's attributes can be changed at any time. `apart(a, b, ms)` sets the round trip of one pair.
+"""
+
+import atexit
+import ctypes
+import fcntl
+import heapq
+import itertools
+import json
+import os
+import random
+import select
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+FORGE = os.path.abspath(shutil.which(os.environ.get("FORGE", "target/dist/forge")) or sys.exit("set FORGE"))
+MB = 1_000_000
+QUEUE_SECONDS = 0.2  # a limited link drops what would have to wait longer
+WORK = tempfile.mkdtemp(prefix="wan-")
+os.chmod(WORK, 0o755)
+os.chdir(WORK)
+ENV = {k: v for k, v in os.environ.items() if not k.startswith("FORGE_") and "proxy" not in k.lower()}
+ENV["FORGE_CONFIG_DIR"] = f"{WORK}/config"
+
+_by_address, _by_tun, _rtts, _children = {}, {}, {}, []
+_poll, _numbers = select.epoll(), itertools.count(1)
+
+
+class Host:
+    """`offline` drops all packets, `udp=False` drops UDP, and `only` lists the hosts that this one may talk to."""
+
+    def __init__(self, name, rtt=0, loss=0, down=None, up=None, mtu=1500, tcp="cubic"):
+        self.name, self.rtt, self.loss, self.down, self.up, self.tcp = name, rtt, loss, down, up, tcp
+        self.offline, self.udp, self.only, self.ip, self._busy = False, True, None, None, {"up": 0, "down": 0}
+        with ThreadPoolExecutor(1) as thread:  # only the calling thread enters the namespace
+            thread.submit(self._create).result()
+        self.sh(f"ip link set lo up && ip link set wan mtu {mtu} txqueuelen 10000 up")
+        self.new_address()
+        _by_tun[self._tun] = self
+        _poll.register(self._tun, select.EPOLLIN)
+
+    def _create(self):
+        if ctypes.CDLL(None).unshare(0x40000000):
+            cannot("needs network namespaces")
+        self._namespace = f"/proc/{os.getpid()}/fd/{os.open('/proc/thread-self/ns/net', os.O_RDONLY)}"
+        self._tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+        fcntl.ioctl(self._tun, 0x400454CA, struct.pack("16sH22x", b"wan", 0x1001))
+
+    def new_address(self):
+        _by_address.pop(self.ip and socket.inet_aton(self.ip), None)
+        self.ip = f"10.78.0.{next(_numbers)}"
+        _by_address[socket.inet_aton(self.ip)] = self
+        self.sh(f"ip -4 addr flush wan; ip addr add {self.ip} dev wan; ip route add 10.78.0.0/24 dev wan congctl {self.tcp}")
+
+    def _argv(self, argv):
+        return ["nsenter", f"--net={self._namespace}", *map(str, argv)]
+
+    def run(self, *argv, timeout=120, env={}):
+        """Returns the finished process, with `ok`, `seconds` and `said` (the end of stderr) added."""
+        began = time.monotonic()
+        done = subprocess.run(self._argv(["timeout", "-k3", timeout, *argv]), env=ENV | env, text=True,
+                              stdin=subprocess.DEVNULL, capture_output=True)
+        done.ok, done.seconds, done.said = done.returncode == 0, time.monotonic() - began, " ".join(done.stderr.split())[-400:]
+        return done
+
+    def sh(self, script, **options):
+        return self.run("sh", "-c", script, **options)
+
+    def forge(self, *argv, **options):
+        return self.run(FORGE, *argv, **options)
+
+    def json(self, *argv, **options):
+        done = self.forge(*argv, "-o", "json", **options)
+        return json.loads(done.stdout) if done.ok else {}
+
+    def start(self, name, *argv, env={}):
+        """Starts a process that writes to NAME.out and NAME.log, and is killed when the script ends."""
+        _children.append(subprocess.Popen(self._argv(argv), env=ENV | env, stdin=subprocess.DEVNULL, start_new_session=True,
+                                          stdout=open(f"{name}.out", "w"), stderr=open(f"{name}.log", "a")))
+        return _children[-1]
+
+
+def _arrival(a, b, packet, at, chance):
+    """Returns when a packet from a reaches b, or None if it is dropped."""
+    for host, other in (a, b), (b, a):
+        if host.offline or (packet[9] == 17 and not host.udp) or (host.only and other not in host.only):
+            return None
+        if host.loss and chance() < host.loss:
+            return None
+    for host, way, rate in (a, "up", a.up), (b, "down", b.down):
+        if rate:
+            if host._busy[way] - at > QUEUE_SECONDS:
+                return None
+            at = host._busy[way] = max(at, host._busy[way]) + len(packet) * 8 / rate / 1e6
+    return at + _rtts.get((a, b), a.rtt + b.rtt) / 2000
+
+
+def _route():
+    waiting, order, chance = [], itertools.count(), random.Random(1).random
+    while True:
+        for tun, _ in _poll.poll(max(0, waiting[0][0] - time.monotonic()) if waiting else 0.1):
+            for _ in range(64):
+                try:
+                    packet = os.read(tun, 65536)
+                except BlockingIOError:
+                    break
+                a, b = _by_tun[tun], packet[0] == 0x45 and _by_address.get(packet[16:20])
+                if b and (due := _arrival(a, b, packet, time.monotonic(), chance)):
+                    heapq.heappush(waiting, (due, next(order), b._tun, packet))
+        now = time.monotonic()
+        while waiting and waiting[0][0] <= now:
+            due, _, tun, packet = heapq.heappop(waiting)
+            os.write(tun, packet)
+
+
+def apart(a, b, rtt):
+    _rtts[a, b] = _rtts[b, a] = rtt
+
+
+def within(seconds, condition, pause=0.2):
+    end = time.monotonic() + seconds
+    while not (met := condition()) and time.monotonic() < end:
+        time.sleep(pause)
+    return met
+
+
+def start_node(host, *flags, config="", env={}):
+    done = host.forge("hub", "init", "--data", host.name, "--listen", f"{host.ip}:7400", *flags)
+    done.ok or cannot(done.said)
+    with open(f"{host.name}/node.toml", "a") as file:
+        file.write(config)
+    host.process = host.start(host.name, FORGE, "hub", "run", "--data", host.name, "-o", "json", env=env)
+    within(60, lambda: os.path.getsize(f"{host.name}.out")) or cannot(f"{host.name} does not start")
+
+
+def start_hub(first, *others, flags=(), **options):
+    """A cluster whose project `default` has credits and trusts the provider `lab`."""
+    global _admin
+    _admin = first
+    start_node(first, *flags, **options)
+    ENV.update(FORGE_URL=f"https://{first.ip}:7400", FORGE_CA=f"{WORK}/{first.name}/ca.pem",
+               FORGE_KEY=open(f"{first.name}/admin.key").read().strip())
+    for command in "project credits default 1000000", "provider create lab", "project allow default lab":
+        first.forge(*command.split())
+    for host in others:
+        start_node(host, "--join", first.forge("cluster", "add", "-o", "id").stdout.strip(), *flags, **options)
+    within(60, lambda: healthy(first) == 1 + len(others), 1) or cannot("the cluster does not form")
+
+
+def healthy(host):
+    return sum(m["voter"] and m["state"] == "healthy" for m in host.json("cluster", "status").get("members", []))
+
+
+def start_agent(host, *flags, cpus=1, wait=90, env={}):
+    """Returns whether the agent got ready in time."""
+    with open(f"{host.name}.token", "w") as file:
+        file.write(_admin.forge("agents", "invite", "--provider", "lab", "--anchor", "-o", "id").stdout)
+    host.process = host.start(host.name, FORGE, "agent", "run", "--data", host.name, "--token-file", f"{host.name}.token",
+                              "--allow-commands", "default", "--cpus", cpus, "--memory", f"{2 * cpus}GiB",
+                              "--disk", f"{8 * cpus}GiB", *flags, env=env)
+    return bool(within(wait, lambda: os.path.getsize(f"{host.name}.out")))
+
+
+def random_file(path, size):
+    os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
+    with open(path, "wb") as file:
+        file.write(os.urandom(size))
+
+
+def cannot(why):
+    sys.exit(f"cannot run the benchmark: {why}")
+
+
+@atexit.register
+def _clean_up():
+    for child in _children:
+        if child.poll() is None:
+            os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
+    print(WORK, file=sys.stderr) if os.environ.get("KEEP") else shutil.rmtree(WORK, ignore_errors=True)
+
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+threading.Thread(target=_route, daemon=True).start()
