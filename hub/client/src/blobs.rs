@@ -12,6 +12,7 @@ use forge_event::Digest;
 use reqwest::{Method, Response, StatusCode};
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -43,6 +44,22 @@ pub fn partial_path(file: &Path) -> Result<PathBuf> {
     Ok(file.with_file_name(format!(".forge-{:016x}.part", rand::random::<u64>())))
 }
 
+/// Opens a file to append a download to: what an interrupted one has left, or else the `unused` path.
+fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
+    let name = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
+    let kept = file.with_file_name(format!(".forge-{:.16}.part", name.hex()));
+    let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
+    let lock = |is_new| open(&kept, is_new).ok().filter(|out| out.try_lock().is_ok());
+    let fresh = open(&unused, true)?;
+    // Another user can predict the name.
+    let user = fresh.metadata()?.uid();
+    let is_own = kept.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
+    match lock(!is_own) {
+        Some(out) => std::fs::remove_file(unused).map(|()| (kept, out)),
+        None => Ok((unused, fresh)),
+    }
+}
+
 impl Client {
     /// Uploads a file unless the project already has it. Returns its digest and its size in bytes.
     pub async fn upload(&self, file: &Path, keep: Keep) -> Result<(Digest, u64)> {
@@ -69,6 +86,8 @@ impl Client {
     }
 
     /// Downloads a blob to `file`, which appears only once its digest is verified. Returns its size in bytes.
+    ///
+    /// An interrupted download leaves a hidden file next to it, from which the next one resumes.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64> {
         if file.is_file()
             && hash_file(file).is_ok_and(|found| found == *digest)
@@ -81,25 +100,35 @@ impl Client {
 
     /// Like [`Client::get_blob`], for any `path` that serves the contents with this digest.
     pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
-        match self.try_download(path, digest, file).await {
-            Err(Error::DigestMismatch(_)) if self.avoid_store() => self.try_download(path, digest, file).await,
-            done => done,
-        }
-    }
-
-    async fn try_download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
-        let (partial, failed) = (partial_path(file)?, Error::file(file));
+        let failed = Error::file(file);
+        let (partial, out) = open_partial(partial_path(file)?, file, digest).map_err(failed)?;
         let saved = async {
-            let (mut out, mut hasher) = (File::create(&partial).map_err(failed)?, blake3::Hasher::new());
-            let mut write = |chunk: &[u8]| hasher.write_all(chunk).and(out.write_all(chunk)).map_err(failed);
-            let bytes = self.receive(path, WHOLE, &mut write).await?;
-            if hasher.finalize() != digest.0 {
-                return Err(Error::DigestMismatch(*digest));
-            }
-            tokio::fs::File::from_std(out).sync_all().await.map_err(failed)?;
+            let is_resumed = out.metadata().map_err(failed)?.len() > 0;
+            let bytes = match self.download_rest(path, digest, &out, file).await {
+                Err(Error::DigestMismatch(_)) if self.avoid_store() || is_resumed => {
+                    out.set_len(0).map_err(failed)?;
+                    self.download_rest(path, digest, &out, file).await?
+                }
+                done => done?,
+            };
+            tokio::fs::File::from_std(out.try_clone().map_err(failed)?).sync_all().await.map_err(failed)?;
             tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(failed)
         };
-        saved.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
+        saved.await.inspect_err(|error| {
+            let is_outage = matches!(error, Error::Unavailable(_) | Error::ConnectionLost(_));
+            if !is_outage || out.metadata().is_ok_and(|found| found.len() == 0) {
+                drop(std::fs::remove_file(&partial));
+            }
+        })
+    }
+
+    /// Appends what `out` lacks, and verifies all of it.
+    async fn download_rest(&self, path: &str, digest: &Digest, mut out: &File, file: &Path) -> Result<u64> {
+        let (mut hasher, failed) = (blake3::Hasher::new(), Error::file(file));
+        let start = hasher.update_reader(out).map_err(failed)?.count();
+        let mut write = |chunk: &[u8]| hasher.write_all(chunk).and(out.write_all(chunk)).map_err(failed);
+        self.receive(path, start..WHOLE.end, &mut write).await?;
+        if hasher.finalize() == digest.0 { Ok(hasher.count()) } else { Err(Error::DigestMismatch(*digest)) }
     }
 
     /// Describes a blob, or returns `None` if the project does not have it.

@@ -11,7 +11,7 @@ pub struct Config {
     pub nodes: Vec<String>,
     /// Whether to replace that order by the nodes' distance, which is measured during the first request.
     pub prefers_nearest: bool,
-    /// The only CA to trust. Without one, the system's root certificates are used.
+    /// The only CA to trust, unless `trusts_system_roots`. Without one, the system's root certificates are used.
     pub ca_pem: Option<Vec<u8>>,
     /// Whether to trust the system's root certificates even if there is a CA.
     pub trusts_system_roots: bool,

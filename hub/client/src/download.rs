@@ -101,6 +101,10 @@ impl Piece {
     /// Returns what is still wanted afterwards.
     async fn download(mut self, client: &Client, path: &str, sink: Sink<'_>) -> Result<Range<u64>> {
         let mut transfer = Transfer::new(client, path);
+        if self.is_measured {
+            // Giving up early would lose the other pieces of a large download.
+            transfer.progress(Duration::ZERO);
+        }
         while self.rest.start < self.until {
             let start = self.rest.start;
             let attempt = self.attempt(&transfer, sink).await;
@@ -127,7 +131,10 @@ impl Piece {
         let stored =
             async { timeout(STALL_TIMEOUT, link.store()?.get(url).header("range", range).send()).await.ok()?.ok() };
         if let Some(response) = stored.await.filter(|response| response.status().is_success()) {
+            let start = self.rest.start;
             match self.read(transfer, response, sink).await {
+                // A store that has delivered that much is worth another connection.
+                Err(Error::ConnectionLost(_)) if self.rest.start - start >= PIECE_BYTES_MIN => return Ok(()),
                 Err(Error::ConnectionLost(_)) => {}
                 done => return done,
             }

@@ -120,3 +120,27 @@ async fn frames_do_not_depend_on_where_chunks_end() {
         }
     }
 }
+
+#[tokio::test]
+async fn interrupted_download_is_resumed_unless_it_is_damaged() {
+    let rest = OK.replace("200 OK", "206 OK\r\ncontent-range: bytes 3-5/6");
+    let (whole, digest) = (OK.replace("3\r\n\r\n", "6\r\n\r\nabc"), Digest::of(b"abcdef"));
+    for (start, responses) in [("abc", &[&*rest][..]), ("xyz", &[&*rest, &*whole])] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (file, entries) = (directory.path().join("file"), || directory.path().read_dir().expect("a listing"));
+        let broken = client(vec![node(&[&whole.replace("abcdef", start)]).await.0]);
+        let half_saved = async {
+            while !entries().flatten().any(|entry| entry.metadata().is_ok_and(|found| found.len() == 3)) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::select! {
+            done = broken.get_blob(&digest, &file) => panic!("{done:?}"),
+            () = half_saved => {}
+        }
+        let (url, served) = node(responses).await;
+        client(vec![url]).get_blob(&digest, &file).await.expect(start);
+        assert!(served.await.expect("heads")[0].contains("range: bytes=3-"));
+        assert_eq!((std::fs::read(&file).expect("the file"), entries().count()), (b"abcdef".into(), 1));
+    }
+}

@@ -33,7 +33,7 @@ pub(crate) struct Transfer<'a> {
     has_progressed: bool,
     /// The time of the first failure since the last progress, and their number.
     failures: Option<(Instant, usize)>,
-    /// The last response to one of them, which says more than another node being down.
+    /// The last response to one of them, or else why each node gave none.
     problem: Option<Error>,
 }
 
@@ -110,13 +110,20 @@ impl<'a> Transfer<'a> {
             false => self.client.config.timeouts.unreachable,
         };
         let (current, node_count) = (&self.client.current, self.client.config.nodes.len());
-        let error = self.problem.take().filter(|_| matches!(error, Error::Unavailable(_))).unwrap_or(error);
+        let error = match (self.problem.take(), error) {
+            (Some(Error::Unavailable(mut all)), Error::Unavailable(last)) => {
+                all.no_response.extend(last.no_response);
+                Error::Unavailable(all)
+            }
+            (Some(problem @ Error::Problem(_)), Error::Unavailable(_)) => problem,
+            (_, error) => error,
+        };
         let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
         *count += 1;
         if !is_transient || (since.elapsed() >= patience && *count >= node_count) {
             return Err(error);
         }
-        self.problem = Some(error).filter(|error| matches!(error, Error::Problem(_)));
+        self.problem = Some(error);
         if !must_wait && Instant::now() >= self.stay_until {
             let next = (self.node + 1) % node_count;
             // Another transfer may have found a node that works.

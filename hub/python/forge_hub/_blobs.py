@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
@@ -23,7 +23,7 @@ from urllib3.exceptions import HTTPError, ProtocolError
 
 from ._progress import Bar
 from ._transport import Transport
-from .errors import ForgeError, InvalidRequestError
+from .errors import ForgeError, InvalidRequestError, UnavailableError
 
 Buffer = bytes | bytearray | memoryview
 
@@ -181,28 +181,42 @@ def read_blob(transport: Transport, digest: str) -> io.BytesIO:
 
 
 def save_blob(transport: Transport, digest: str, target: Path) -> None:
-    """Download a blob to a file, which appears only once it is complete."""
+    """Download a blob to a file, which appears only once it is complete. The next call resumes an interrupted one."""
     partial = target.with_name(f".{os.urandom(8).hex()}.part")
+    kept = target.with_name(f".{digest[-16:]}.part")
+    partial.touch(exist_ok=False)
     try:
-        with partial.open("xb") as file:
+        # Another user can predict the name.
+        with suppress(FileNotFoundError):
+            if kept.lstat().st_uid == partial.stat().st_uid and not kept.is_symlink():
+                kept.replace(partial)
+        with partial.open("r+b") as file:
             _get(transport, f"/v1/blobs/{digest}", digest, file)
         partial.replace(target)
+    except (KeyboardInterrupt, UnavailableError):
+        with suppress(OSError):
+            partial.replace(kept)
+        raise
     finally:
         partial.unlink(missing_ok=True)
 
 
 def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
+    is_resumed = file.seek(0, os.SEEK_END) > 0
     if _try_get(transport, path, file) == digest:
         return
+    file.truncate(0)
     # The hub verifies and repairs what it serves itself.
-    if not transport.avoid_store() or _try_get(transport, path, file) != digest:
+    if not (transport.avoid_store() or is_resumed) or _try_get(transport, path, file) != digest:
         raise ForgeError(f"checksum mismatch in the download of {digest}", "digest-mismatch")
 
 
 def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
-    """Replace the contents of `file`, and return their digest."""
+    """Append what `file` lacks, and return the digest of all of it."""
     hasher, size = blake3(), 0
-    file.truncate(file.seek(0))
+    file.seek(0)
+    while present := file.read(CHUNK_BYTES):
+        hasher.update(present)
 
     def write(chunk: bytes) -> None:
         file.write(chunk)
@@ -215,7 +229,7 @@ def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
         return b"".join(chunks)
 
     with Bar("Downloading", unit="B") as bar, _threads(DOWNLOAD_CONNECTIONS_MAX) as (pool, check):
-        size = _receive(transport, path, 0, PIECE_BYTES_MIN, write, check)
+        size = _receive(transport, path, file.tell(), file.tell() + PIECE_BYTES_MIN, write, check)
         if not transport.is_far() or size == _END:
             _receive(transport, path, file.tell(), size, write, check)
         else:

@@ -131,6 +131,24 @@ def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy
     assert (tmp_path / "file").read_bytes() == data
 
 
+def test_download_resumes_after_ctrl_c(
+    client: forge_hub.Client, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    data = os.urandom(300_000)
+    digest = _blobs.upload(client._transport, [data])
+    with monkeypatch.context() as patch:
+        patch.setattr("forge_hub._progress.Bar.show", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    proxy.requests.clear()
+    _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    assert not any(headers["Range"].startswith("bytes=0-") for _, headers in proxy.requests)
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [data]
+
+
 def test_dead_node_is_skipped(hub: forge_hub.LocalClient, dead_url: str) -> None:
     with forge_hub.Client(f"{dead_url},{hub.url}", hub.key) as client:
         assert client.url == hub.url

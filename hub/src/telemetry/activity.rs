@@ -92,6 +92,11 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
     let (mut batches, mut logged_term) = (hub.subscribe(), 0);
     // Discard amounts from events applied before the subscription.
     hub.take_voided();
+    // A sole voter is elected before this task starts.
+    if hub.is_leader() {
+        logged_term = hub.term();
+        tracing::info!(target: "cluster", node = %hub.node(), term = logged_term, "leader elected");
+    }
     loop {
         let batch = match batches.recv().await {
             Ok(batch) => batch,

@@ -122,6 +122,8 @@ async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
     put(&[("forge-part", "0")], 0..20).await.is(204);
     assert_eq!(put(&[("forge-part", "0"), ("upload-offset", "50")], 0..0).await.json()["upload_offset"], 20);
     put(&[("forge-part", "0"), ("upload-offset", "20")], 20..50).await.is(204);
+    put(&[("forge-join", "1"), ("forge-part", "0")], 0..0).await.is(400);
+    put(&[("forge-join", "2"), ("upload-offset", "1")], 0..0).await.is(400);
     assert_eq!(put(&[("forge-join", "2")], 0..0).await.is(201).json()["bytes"], TILE_BYTES);
     assert_eq!(put(&[("forge-join", "2")], 0..0).await.problem(), "digest-mismatch");
 }

@@ -9,22 +9,54 @@ use forge_protocol::blocks::BLOCK_BYTES;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Maximum number of blobs that one shard fetches at a time.
 const BLOBS_MAX: usize = 32;
-/// A shard fetches no more than this fraction of the cache ahead, or it would evict what it has not read yet.
+/// The same for a prefetch. Many run at once, and together they must stay far below the usual limit of 1,024 open files.
+const PREFETCH_BLOBS_MAX: usize = 4;
+/// A running shard fetches no more than this fraction of the cache ahead, and so do all prefetches together. More would
+/// evict what has not been read yet.
 const CACHE_DIVISOR: u64 = 4;
 
+/// The bytes that have been prefetched for one shard. They count towards the agent's `total` until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Prefetched {
+    bytes: AtomicU64,
+    total: Arc<AtomicU64>,
+}
+
+impl Prefetched {
+    fn try_add(&self, bytes: u64, total_max: u64) -> bool {
+        let add = |total: u64| total.checked_add(bytes).filter(|total| *total <= total_max);
+        self.total.try_update(Relaxed, Relaxed, add).map(|_| self.bytes.fetch_add(bytes, Relaxed)).is_ok()
+    }
+}
+
+impl Drop for Prefetched {
+    fn drop(&mut self) {
+        self.total.fetch_sub(*self.bytes.get_mut(), Relaxed);
+    }
+}
+
 impl ShardBlobs {
+    /// Has [`ShardBlobs::fetch`] skip whatever exceeds the agent's budget for prefetching.
+    pub(crate) fn limit_to_prefetch(&mut self) -> Arc<Prefetched> {
+        let prefetched = Prefetched { bytes: 0.into(), total: self.blobs.prefetched_bytes.clone() };
+        self.prefetched.insert(Arc::new(prefetched)).clone()
+    }
+
     /// Downloads what is missing of the first slice, and of as many more as the cache has room for.
     ///
     /// # Errors
     /// Those of reading the slices.
     pub(crate) fn fetch(&self, slices: impl IntoIterator<Item = Slice>) -> Result<(), Fault> {
         let (mut wanted, mut total) = (BTreeMap::<Digest, Vec<Range<u64>>>::new(), 0u64);
+        let bytes_max = self.blobs.cache.bytes_max() / CACHE_DIVISOR;
         for Slice { digest, offset, bytes } in slices.into_iter().filter(|slice| slice.bytes > 0) {
             total = total.saturating_add(bytes);
-            if !wanted.is_empty() && total > self.blobs.cache.bytes_max() / CACHE_DIVISOR {
+            if !wanted.is_empty() && total > bytes_max {
                 break;
             }
             wanted.entry(digest).or_default().push(offset..offset.saturating_add(bytes));
@@ -33,11 +65,19 @@ impl ShardBlobs {
             let grant = self.ask_for_grant(&digest).await?;
             let (entry, file) = self.open_as(&digest, || Ok(grant.bytes))?;
             for range in merged(ranges) {
-                self.download(&grant, &entry, &file, range).await?;
+                let may_fetch = |prefetched: &Prefetched| {
+                    range.end <= entry.bytes
+                        && entry.next_download(&range).is_some()
+                        && prefetched.try_add(range.end - range.start, bytes_max)
+                };
+                if self.prefetched.as_deref().is_none_or(may_fetch) {
+                    self.download(&grant, &entry, &file, range).await?;
+                }
             }
             Ok(())
         });
-        self.block_on(downloads.buffer_unordered(BLOBS_MAX).try_collect())
+        let blobs_max = if self.prefetched.is_some() { PREFETCH_BLOBS_MAX } else { BLOBS_MAX };
+        self.block_on(downloads.buffer_unordered(blobs_max).try_collect())
     }
 
     /// Downloads the blobs that the assignment lists, except those that are too large to be downloaded whole.

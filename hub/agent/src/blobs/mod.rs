@@ -13,6 +13,7 @@ mod transfer;
 
 use crate::machine::disk;
 use cache::{Cache, Entry, User};
+pub(crate) use fetch::Prefetched;
 pub(crate) use forge_client::Upload;
 use forge_event::{Digest, JobId, ProjectId};
 use forge_kernels::host::Stop;
@@ -25,7 +26,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -50,6 +51,8 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Blobs {
     cache: Cache,
     transfers: Transfers,
+    /// The sum of every [`Prefetched`].
+    prefetched_bytes: Arc<AtomicU64>,
     scratch: PathBuf,
     runtime: Handle,
     /// How far the current round of [`Blobs::inventory`] has got, and when the next may start.
@@ -65,6 +68,7 @@ impl Blobs {
         Blobs {
             cache,
             transfers: Transfers::default(),
+            prefetched_bytes: Arc::default(),
             scratch: data.join(disk::SCRATCH_FOLDER),
             runtime,
             round: Mutex::new((None, Instant::now())),
@@ -109,6 +113,7 @@ pub struct ShardBlobs {
     open: Arc<OpenBlobs>,
     cancelled: Arc<AtomicBool>,
     has_lost_lease: Arc<AtomicBool>,
+    prefetched: Option<Arc<Prefetched>>,
 }
 
 /// The blobs that a shard opened last, oldest first.
@@ -141,6 +146,7 @@ impl ShardBlobs {
             blobs,
             access: Arc::new(Mutex::new(access.into())),
             has_lost_lease: Arc::default(),
+            prefetched: None,
             user: Arc::default(),
             open,
             cancelled: Arc::default(),

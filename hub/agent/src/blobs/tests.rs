@@ -213,6 +213,23 @@ fn task_downloads_only_the_blocks_of_a_pack_that_hold_its_files() {
 }
 
 #[test]
+fn waiting_shards_together_prefetch_a_quarter_of_the_cache() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), 8 * BLOCK_BYTES);
+    let prefetch = |block| {
+        let mut task = rig.task();
+        let prefetched = task.limit_to_prefetch();
+        task.fetch([Slice { digest: rig.hub.blobs[0].0, offset: block * BLOCK_BYTES, bytes: BLOCK_BYTES }])
+            .expect("fetch");
+        prefetched
+    };
+    let waiting = [0, 1, 2].map(prefetch);
+    assert_eq!(rig.downloaded_bytes(), 2 * BLOCK_BYTES);
+    drop(waiting);
+    prefetch(3);
+    assert_eq!(rig.downloaded_bytes(), 3 * BLOCK_BYTES);
+}
+
+#[test]
 fn concurrent_shards_share_downloads() {
     let rig = Rig::new(Hub::with([pattern(3 * CHUNK_BYTES), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     std::thread::scope(|scope| {

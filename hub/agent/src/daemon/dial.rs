@@ -5,6 +5,7 @@ use forge_network::{ConnectionSettings, Identity, TLS_NAME, bind_endpoint, round
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, attempt_streams_max};
 use forge_protocol::{CloseCode, HubAddress, TUNNEL_PATH};
 use futures::future::{ok, ready, select_ok};
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt, SinkExt, StreamExt};
 use quinn::{ClientConfig, Connection, Endpoint, EndpointConfig};
 use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
@@ -54,7 +55,7 @@ pub enum DialError {
     Connection { address: String, source: quinn::ConnectionError },
     #[error("cannot open a tunnel to {url}: {cause}")]
     Tunnel { url: String, cause: String },
-    #[error("{udp}; {tunnel}; check that the hub is running, and set HTTPS_PROXY if this network needs a proxy")]
+    #[error("{udp}; {tunnel}; check that the hub is running, and that HTTPS_PROXY is right for this network")]
     Both { udp: Box<DialError>, tunnel: Box<DialError> },
 }
 
@@ -101,15 +102,22 @@ impl Dialer {
         let (config, has_preference) = (&config, hubs.iter().any(&is_preferred));
         // Starting at a random node spreads a fleet over those that are equally near.
         let order = hubs.iter().cycle().skip(rand::random_range(0..hubs.len())).take(hubs.len());
-        let attempts = Vec::from_iter(order.zip(0..).map(|(hub, position)| {
+        let mut attempts = FuturesUnordered::from_iter(order.zip(0..).map(|(hub, position)| {
             let delay = STAGGER * position + PREFERRED_HEAD_START * u32::from(has_preference && !is_preferred(hub));
-            Box::pin(async move {
+            async move {
                 sleep(delay).await;
-                self.dial(config, hub).await.map(|connection| (connection, hub))
-            })
+                (self.dial(config, hub).await, hub)
+            }
         }));
-        let _permit = self.dials.acquire().await;
-        select_ok(attempts).await.map(|(connected, _)| connected)
+        let (_permit, mut failure) = (self.dials.acquire().await, None);
+        while let Some((dialled, hub)) = attempts.next().await {
+            match dialled {
+                Ok(connection) => return Ok((connection, hub)),
+                Err(error) if !has_preference || is_preferred(hub) => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        Err(failure.expect("there is at least one hub"))
     }
 
     async fn dial(
@@ -133,6 +141,10 @@ impl Dialer {
         let both = |udp, tunnel| DialError::Both { udp: Box::new(udp), tunnel: Box::new(tunnel) };
         tokio::select! { biased;
             direct = &mut udp => match direct {
+                // On this network, the address may belong to another cluster.
+                Err(DialError::Connection { source: quinn::ConnectionError::TransportError(_), .. }) => {
+                    tunnel.await.or(direct)
+                }
                 Ok(_) | Err(DialError::Connection { .. }) => direct,
                 Err(udp) => tunnel.await.map_err(|tunnel| both(udp, tunnel)),
             },

@@ -97,7 +97,7 @@ impl Pool {
         self.threads.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
     }
 
-    /// Runs a download for a waiting shard, after those of the shards ahead of it.
+    /// Runs a download for a waiting shard. Downloads start in the order of these calls.
     pub(crate) fn prefetch(&self, work: impl FnOnce() + Send + 'static) {
         self.prefetch_threads.spawn(work);
     }

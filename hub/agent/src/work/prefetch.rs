@@ -1,14 +1,17 @@
 //! Downloads the inputs of shards while they wait for a core.
 
 use super::pool::Pool;
-use crate::blobs::{Blobs, ShardBlobs};
+use crate::blobs::{Blobs, Prefetched, ShardBlobs};
 use crate::executors::Executor;
 use forge_protocol::Assign;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The download for one shard. Dropping it cancels the download.
-pub(super) struct Prefetch(Arc<AtomicBool>);
+pub(super) struct Prefetch {
+    cancelled: Arc<AtomicBool>,
+    _prefetched: Option<Arc<Prefetched>>,
+}
 
 impl Prefetch {
     /// Returns `None` if there is nothing to gain. A shard that starts at once gains only if it lists several blobs.
@@ -21,20 +24,21 @@ impl Prefetch {
     ) -> Option<Prefetch> {
         let access = assign.blobs.as_ref().filter(|access| is_waiting || access.read.len() > 1)?;
         let (cancelled, payload, lease) = (Arc::<AtomicBool>::default(), assign.payload.clone(), assign.lease);
-        let blobs = ShardBlobs::new(blobs.clone(), access.clone())
+        let mut blobs = ShardBlobs::new(blobs.clone(), access.clone())
             .of_job(assign.project, lease.job)
             .cancelled_by(cancelled.clone());
+        let _prefetched = is_waiting.then(|| blobs.limit_to_prefetch());
         pool.prefetch(move || {
             if blobs.fetch_listed().is_ok() && is_waiting {
                 let _ = executor.prefetch(&payload, lease.shard, &blobs);
             }
         });
-        Some(Prefetch(cancelled))
+        Some(Prefetch { cancelled, _prefetched })
     }
 }
 
 impl Drop for Prefetch {
     fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.cancelled.store(true, Ordering::Relaxed);
     }
 }

@@ -23,7 +23,8 @@ pub const EXAMPLES: &str = "Examples:
   FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
 
 SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
-The agent needs outbound UDP to the hub's agent port (7401) and, for files, TCP to port 7400.";
+The agent needs outbound HTTPS to the hub (port 7400), and honours HTTPS_PROXY. It also uses
+UDP port 7401 where that is open, and a tunnel over HTTPS where it is not.";
 
 /// How an agent enrols and when it exits.
 #[derive(Args)]

@@ -66,10 +66,16 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
         }
     }
     let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
-    let (partial, mut body) = (request.partial(digest, part), body);
+    let partial = request.partial(digest, part);
     if let Some(count) = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)? {
-        let parts = (0..count).map(|part| request.partial(digest, Some(part)));
-        body = Body::from_stream(request.blobs.take_parts(parts).map_err(blob_error)?);
+        if part.is_some() || from != 0 {
+            return Err(Problem::bad_parameter(JOIN_HEADER, "send it without a part number or an offset").into());
+        }
+        // A join that is refused leaves the parts for the next try.
+        let upload = Upload::admit(request, Some(digest), partial, 0)?;
+        let parts = (0..count).map(|part| Partial { part: Some(part), ..partial });
+        let parts = upload.request.blobs.take_parts(parts).map_err(blob_error)?;
+        return upload.run(Body::from_stream(parts)).await;
     }
     // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
     let at = dir.uploaded(&partial.owner(), &digest);

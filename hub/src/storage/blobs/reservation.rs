@@ -83,12 +83,13 @@ impl BlobStore {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the contents of the parts that exist, one after another, and deletes them.
+    /// Returns the contents of the parts that have been written, one after another, and deletes them.
     ///
     /// # Errors
     /// If one cannot be opened.
     pub fn take_parts(&self, parts: impl Iterator<Item = Partial>) -> Result<Parts, BlobError> {
-        let (dir, parts) = (self.dir()?, Vec::from_iter(parts));
+        let dir = self.dir()?;
+        let parts = Vec::from_iter(parts.filter(|part| !dir.is_busy(&part.owner(), &part.digest)));
         let files = parts.iter().filter_map(|part| dir.open_upload(&part.owner(), &part.digest).transpose());
         let files = files.collect::<Result<_, _>>()?;
         self.delete_interrupted(&parts);
@@ -159,6 +160,10 @@ impl Drop for Reservation {
             (Writer::Upload(upload), Some(dir)) => Some((upload, dir.uploaded(&upload.owner(), &upload.digest))),
             _ => None,
         };
+        // An empty file would count against no limit.
+        if let Some((upload, 0)) = left_behind {
+            self.store.delete_interrupted(&[upload]);
+        }
         let mut claims = self.store.claims();
         claims.release(Account::Project(self.project), self.write);
         if let Writer::Upload(Partial { uploader: Some((_, lease)), .. }) = self.writer {

@@ -74,11 +74,9 @@ pub fn withdraw_from_races(d: &mut Decider<'_>) {
     };
     let mut preempted = Vec::new();
     for &(agent, position) in &world.batch.undecided {
-        let mut results = world.aggregation.chains()[agent].unsigned_from(position).peekable();
-        let first =
-            results.peek().filter(|first| world.jobs.open(first.lease.job).is_some_and(|job| job.tasks.is_some()));
-        let received = first.map(|first| first.received);
-        for result in results.take_while(|result| Some(result.received) == received) {
+        if let Some(result) = world.aggregation.chains()[agent].unsigned_from(position).next()
+            && world.jobs.open(result.lease.job).is_some_and(|job| job.tasks.is_some())
+        {
             let inline =
                 result.inline.as_ref().filter(|_| result.checks.bits == 0 && is_racing(world, agent, result.lease));
             let outcome = inline.and_then(|inline| outcome_of(world, result.lease.job, inline, d.adapters));

@@ -402,7 +402,7 @@ pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
     let high_water_mark = format!("retired_max: Some({id})");
     let mentions = |text: String| {
         // Like the high-water mark, a worker's last job and range of jobs are only compared, never looked up.
-let text = text.replace(" last_job: Some(", " jobs: Some((");
+        let text = text.replace(" last_job: Some(", " jobs: Some((");
         let mut parts = text.split(" jobs: Some((");
         let head = parts.next().unwrap_or_default().to_owned();
         let text = parts.fold(head, |text, part| text + part.trim_start_matches(|c| c != ')'));
