@@ -117,7 +117,7 @@ def test_upload_resumes_and_is_not_repeated(client: forge_hub.Client, proxy: Pro
 
 
 def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy, tmp_path: Path, far: bool) -> None:
-    data = os.urandom(3_000_000)
+    data = os.urandom(6_000_000)  # Half a piece is more than a chunk.
     digest = _blobs.upload(client._transport, [data])
     proxy.faults = ["corrupt"]
     with pytest.raises(forge_hub.ForgeError, match="checksum mismatch"):

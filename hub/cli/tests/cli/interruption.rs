@@ -45,20 +45,22 @@ fn await_log(home: &Home, id: &str, text: &str) {
 
 #[test]
 fn checkpointing_program_outlives_its_agents() {
-    let (steps, lifetime) = if forge_test_support::is_full() { (600, "60s") } else { (7, "8s") };
+    // On a busy machine, starting takes most of a short life, so each agent lives longer than the last.
+    let (steps, lifetime_s, growth_s) = if forge_test_support::is_full() { (600, 60, 0) } else { (7, 8, 4) };
     let home = Home::new();
     let (_hub, start_agent) = fleet(&home);
     // SIGTERM ends the outer shell at once, and interrupts a step.
     let script = format!(
-        "(trap 'echo $n > saved/n; exit 85' TERM; n=$(cat saved/n || echo 0); \
+        "(n=$(cat saved/n || echo 0); trap 'echo $n > saved/n; exit 85' TERM; \
          while [ $n -lt {steps} ]; do sleep 1 && echo $((n += 1)); done); exit $?"
     );
     submit(&home, "--allow-wait --max-attempts 1 --checkpoint saved/n --stdout steps", &script);
     let mut agent_count = 0;
     while column(&home, "/finished_at")[0].is_null() {
+        let lifetime = format!("{}s", lifetime_s + growth_s * agent_count);
         agent_count += 1;
         assert!(agent_count < 30, "no progress: {}", column(&home, ""));
-        start_agent(&["--time-limit", lifetime, "--drain-timeout", "2500ms", "--exit-when-idle", "1s"])
+        start_agent(&["--time-limit", &lifetime, "--drain-timeout", "2500ms", "--exit-when-idle", "1s"])
             .child
             .wait()
             .expect("the agent exits");
