@@ -134,7 +134,7 @@ async fn interrupted_download_is_resumed_unless_it_is_damaged() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::select! {
+        tokio::select! { biased;
             done = broken.get_blob(&digest, &file) => panic!("{done:?}"),
             () = half_saved => {}
         }
