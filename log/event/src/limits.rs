@@ -35,7 +35,7 @@ pub const WORDS_MAX: usize = 64;
 pub const CANCELLED_TASKS_MAX: u64 = 4096;
 /// Maximum number of attempts that an agent lists in `agent.joined` or `attempts.observed`.
 pub const LISTED_ATTEMPTS_MAX: usize = 1024;
-/// Maximum size of the result in `attempt.salvaged`, which only says where the logs are.
+/// Maximum size of the result in `attempt.salvaged`, which only says where the logs and any checkpoint are.
 pub const SALVAGED_BYTES_MAX: usize = 512;
 
 /// Returns the most shards that an agent with this many slots is sent ahead. A distant one needs several for each slot.
