@@ -189,6 +189,28 @@ def seasonal():
     return rows
 
 
+def detrended():
+    """Weight by cell area, and fit the means and the trends together by least squares."""
+    rows, points = [], numpy.arange(24).reshape(4, 6)
+    area = 1 + points * 7 % 11
+    for sizes, detrend, center, period in [([22], False, "grand", "none"), ([22], True, "grand", "none"),
+                                           ([30, 30], True, "grand", "monthly"), ([25, 14], True, "member", "none")]:
+        member = numpy.repeat(range(len(sizes)), sizes)
+        month = numpy.concatenate([numpy.arange(n) + numpy.arange(n) // 20 * 5 for n in sizes])
+        values = numpy.concatenate([field(n, 4, 6, seed=i) for i, n in enumerate(sizes)])
+        values += 30 * month[:, None, None] * (points + member[:, None, None]) / 1000
+        own = member * (center == "member")
+        groups = 12 * own + month % 12 * (period == "monthly")
+        columns = [1.0 * (groups == g) for g in set(groups)] + [month * (own == m) for m in set(own) if detrend]
+        design = numpy.column_stack(columns)
+        fit = (design @ numpy.linalg.lstsq(design, values.reshape(-1, 24), rcond=None)[0]).reshape(values.shape)
+        result = by_eofs(masked(values - fit), numpy.sqrt(area / area.max()), 3, ddof=len(set(own)))
+        result["reconstruction"] += fit
+        how = {"members": sizes, "spec": {"detrend": detrend, "center": center, "deseasonalize": period, "modes": 3}}
+        rows.append(summarize(f"{sizes}, detrend={detrend}", how, result, 40))
+    return rows
+
+
 def dates():
     references = ["hours since 1-1-1 00:00:0.0", "days since 1582-09-01", "minutes since 1900-02-28T18:30:00Z",
                   "days since 2000-02-28 02:00:00+09:00", "seconds since 1970-01-01 00:00:00 UTC"]
@@ -230,7 +252,7 @@ def close(found, expected, key=""):
 
 
 if __name__ == "__main__":
-    rows = {"generated": generated(), "seasonal": seasonal(), "dates": dates(), "real": real()}
+    rows = {"generated": generated(), "seasonal": seasonal(), "detrended": detrended(), "dates": dates(), "real": real()}
     if "--check" in sys.argv:
         committed = json.loads((oracle.DATA / NAME).read_text())
         if not close(json.loads(json.dumps(rows)), committed):

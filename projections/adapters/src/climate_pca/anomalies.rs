@@ -95,9 +95,9 @@ impl<'a> Anomalies<'a> {
         Ok(())
     }
 
-    /// Computes the means of some points as groups × points. `tick` is called with each sample.
+    /// Computes the means and slopes of some points as coefficients × points. `tick` is called with each sample.
     ///
-    /// Each mean is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
+    /// Each is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
     pub fn compute_means<E: From<Fault>, C: ?Sized>(
         &self,
         points: Range<u64>,
@@ -105,7 +105,8 @@ impl<'a> Anomalies<'a> {
         tick: impl Fn(&mut C, u64) -> Result<&dyn Blobs, E>,
     ) -> Result<Vec<f64>, E> {
         let (width, groups) = ((points.end - points.start) as usize, self.matrix.size.groups as usize);
-        let (mut sums, mut counts) = (vec![0.0; groups * width], vec![0.0; groups]);
+        let coefficients = self.matrix.size.coefficients() as usize;
+        let (mut sums, mut divisors) = (vec![0.0; coefficients * width], vec![0.0; coefficients]);
         let (mut row, mut origin, mut bytes) = (vec![0.0; width], Vec::new(), Vec::new());
         let mut present = vec![0.0; width];
         for (sample, group) in (0..).zip(&self.catalog.groups) {
@@ -113,7 +114,13 @@ impl<'a> Anomalies<'a> {
             if sample == 0 {
                 origin.clone_from(&row);
             }
-            counts[*group as usize] += 1.0;
+            if let Some((slope, time)) = self.catalog.trend_of(sample) {
+                divisors[slope as usize] += time * time;
+                for ((sum, value), origin) in sums[slope as usize * width..].iter_mut().zip(&row).zip(&origin) {
+                    *sum += time * (value - origin);
+                }
+            }
+            divisors[*group as usize] += 1.0;
             let sums = &mut sums[*group as usize * width..][..width];
             for (((sum, present), value), origin) in sums.iter_mut().zip(&mut present).zip(&row).zip(&origin) {
                 *sum += value - origin;
@@ -121,32 +128,42 @@ impl<'a> Anomalies<'a> {
             }
         }
         let (weights, all) = (&self.catalog.weights[points.start as usize..], self.matrix.size.samples as f64);
-        for (sums, count) in sums.chunks_exact_mut(width).zip(counts) {
+        for (coefficient, (sums, divisor)) in sums.chunks_exact_mut(width).zip(divisors).enumerate() {
             for (at, sum) in sums.iter_mut().enumerate() {
                 *sum = match present[at] {
                     0.0 => f64::NAN,
                     present if present < all || weights[at].is_nan() => PARTLY_MISSING,
-                    _ => origin[at] + *sum / count,
+                    _ if coefficient < groups => origin[at] + *sum / divisor,
+                    _ => *sum / divisor,
                 };
             }
         }
         Ok(sums)
     }
 
-    /// Reads a group's means from the results of the mean stage. They are not finite at masked points.
+    /// Reads one coefficient, such as a group's mean, from the results of the mean stage. It is not finite at masked points.
     #[inline]
-    pub fn means(&self, blobs: &dyn Blobs, group: u32, points: Range<u64>) -> Result<Vec<f64>, Fault> {
+    pub fn means(&self, blobs: &dyn Blobs, coefficient: u32, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = Vec::with_capacity((points.end - points.start) as usize);
         for shard in points.start / self.matrix.mean_points..points.end.div_ceil(self.matrix.mean_points) {
             let covered = self.matrix.points_of(shard);
             let (start, end) = (covered.start.max(points.start), covered.end.min(points.end));
-            let first = u64::from(group) * (covered.end - covered.start) + start - covered.start;
+            let first = u64::from(coefficient) * (covered.end - covered.start) + start - covered.start;
             means.extend(doubles(blobs, &self.matrix.means[shard as usize], first, end - start)?);
         }
         Ok(means)
     }
 
-    /// Sets `out` to a block of Y in row-major order: `(value − mean) · weight`, and 0 at masked points.
+    /// Returns what a sample's anomalies are taken from: its mean, plus any trend.
+    pub fn baseline(&self, blobs: &dyn Blobs, sample: u64, points: Range<u64>) -> Result<Vec<f64>, Fault> {
+        let mut means = self.means(blobs, self.catalog.groups[sample as usize], points.clone())?;
+        if let Some((slope, time)) = self.catalog.trend_of(sample) {
+            means.iter_mut().zip(self.means(blobs, slope, points)?).for_each(|(mean, slope)| *mean += slope * time);
+        }
+        Ok(means)
+    }
+
+    /// Sets `out` to a block of Y in row-major order: `(value − trend − mean) · weight`, and 0 at masked points.
     #[inline]
     pub fn block(
         &self,
@@ -158,12 +175,19 @@ impl<'a> Anomalies<'a> {
         let weights = &self.catalog.weights[points.start as usize..points.end as usize];
         out.resize((samples.end - samples.start) as usize * weights.len(), 0.0);
         let (mut loaded, mut means, mut bytes) = (None, Vec::new(), Vec::new());
+        let (mut loaded_slope, mut slopes) = (None, Vec::new());
         for (sample, row) in samples.zip(out.chunks_exact_mut(weights.len())) {
             let group = self.catalog.groups[sample as usize];
             if loaded.replace(group) != Some(group) {
                 means = self.means(blobs, group, points.clone())?;
             }
             self.values(blobs, sample, points.start, &mut bytes, row)?;
+            if let Some((slope, time)) = self.catalog.trend_of(sample) {
+                if loaded_slope.replace(slope) != Some(slope) {
+                    slopes = self.means(blobs, slope, points.clone())?;
+                }
+                row.iter_mut().zip(&slopes).for_each(|(value, slope)| *value -= slope * time);
+            }
             for ((value, mean), weight) in row.iter_mut().zip(&means).zip(weights) {
                 let anomaly = (*value - mean) * weight;
                 *value = if anomaly.abs() < f64::INFINITY { anomaly } else { 0.0 };

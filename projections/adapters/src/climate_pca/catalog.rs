@@ -6,9 +6,8 @@ use super::members::{Members, field_fault};
 use super::source::{Member, SAMPLES_MAX};
 use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
 use super::stage::Size;
-use super::{memory, timeline, units};
+use super::{area, memory, timeline, units};
 use crate::faults::FileFault;
-use crate::npy;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -36,12 +35,14 @@ pub struct Catalog {
     pub size: Size,
     /// The first member's grid, which the outputs use.
     pub grid: Grid,
-    /// For each point in canonical order, its index in the outputs and its weight, which is NaN if it has no latitude.
+    /// For each point in canonical order, its index in the outputs and its weight, which is NaN if it is unknown.
     pub order: Vec<u32>,
     pub weights: Vec<f64>,
     pub spans: Vec<Span>,
     /// For each sample, the group whose mean is subtracted.
     pub groups: Vec<u32>,
+    /// If trends are removed, the time of each sample minus the mean time of its group.
+    pub trend_times: Vec<f64>,
     pub times: Option<Times>,
     /// The covariance divisor.
     pub divisor: u64,
@@ -52,7 +53,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Builds the catalog from the first member's grid and a description of each member.
+    /// Builds the catalog from the first member's grid, a description of each member, and any cell areas.
     ///
     /// # Errors
     /// If the members do not suit the spec or exceed a limit, or if there is a warning and the spec is `strict`.
@@ -61,6 +62,7 @@ impl Catalog {
         members: &Members,
         mut grid: Grid,
         files: &[Member],
+        areas: Option<Vec<f64>>,
         blobs: &dyn Blobs,
     ) -> Result<Catalog, SpecFault> {
         let (samples, points) = (files.iter().map(|file| file.samples).sum::<u64>(), grid.points());
@@ -77,6 +79,7 @@ impl Catalog {
         let times = timeline::join(members, files, &mut warnings);
         let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
         let size = size(spec, members, samples, points, group_count)?;
+        let trend_times = timeline::trend_times(size, members, files, times.as_ref(), &groups, &mut warnings)?;
         let lost = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
         if lost >= samples {
             let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
@@ -87,7 +90,10 @@ impl Catalog {
             _ => None,
         };
         let is_netcdf = !files[0].variable.is_empty();
-        let weights = weights(spec, &grid, given.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?;
+        let weights = match areas {
+            Some(areas) => area::weights(areas),
+            None => weights(spec, &grid, given.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?,
+        };
         let order = grid.order(false);
         grid.latitude = given.or(grid.latitude);
         if let Some(warning) = warnings.first().filter(|_| spec.strict) {
@@ -95,12 +101,32 @@ impl Catalog {
         }
         let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
         let (divisor, units) = (samples - lost, files[0].units.clone());
-        Ok(Catalog { size, grid, order, weights, spans, groups, times, divisor, units, resolution, warnings })
+        Ok(Catalog {
+            size,
+            grid,
+            order,
+            weights,
+            spans,
+            groups,
+            trend_times,
+            times,
+            divisor,
+            units,
+            resolution,
+            warnings,
+        })
     }
 
     /// Returns the index of the member that a sample belongs to.
     pub fn member_of(&self, sample: u64) -> usize {
         self.spans.partition_point(|span| span.first <= sample) - 1
+    }
+
+    /// Returns the coefficient that is a sample's slope and the time to multiply it by, if trends are removed.
+    pub fn trend_of(&self, sample: u64) -> Option<(u32, f64)> {
+        let time = *self.trend_times.get(sample as usize)?;
+        let trend = if self.size.trends > 1 { self.member_of(sample) } else { 0 };
+        Some((self.size.groups as u32 + trend as u32, time))
     }
 
     /// Rearranges one value per point from canonical order into that of the outputs.
@@ -168,14 +194,22 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
         let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
         return Err(field_fault(members.pointer(), "too-few-samples", detail, fix));
     }
-    let most = (samples - groups).min(points);
-    let size = Size { samples, points, groups, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(most)) };
+    let trends = u64::from(spec.detrend) * if spec.center == Center::Member { members.files.len() as u64 } else { 1 };
+    let coefficients = groups + trends;
+    if samples <= coefficients {
+        let detail = format!("{samples} samples leave no anomalies once the means and trends are removed");
+        return Err(field_fault("/spec/detrend", "too-few-samples", detail, "add samples, or set `detrend=false`"));
+    }
+    let most = (samples - coefficients).min(points);
+    let size = Size { samples, points, groups, trends, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(most)) };
     if size.modes > most {
         let detail = format!("{samples} samples and {points} grid points allow at most {most} modes after centering");
         return Err(field_fault("/spec/modes", "out-of-range", detail, format!("set `modes={most}`")));
     }
-    if groups * points > MEANS_MAX {
-        let detail = format!("{groups} means at each of {points} grid points exceed the limit of {MEANS_MAX} in total");
+    if coefficients * points > MEANS_MAX {
+        let detail = format!(
+            "{coefficients} means and trends at each of {points} grid points exceed the limit of {MEANS_MAX} in total"
+        );
         let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
         return Err(field_fault(members.pointer(), "too-large", detail, fix));
     }
@@ -193,25 +227,7 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
 
 /// Reads the latitudes of each grid row or grid point from a `.npy` file.
 fn latitudes_of(blob: &Digest, grid: &Grid, blobs: &dyn Blobs) -> Result<Coordinate, FileFault> {
-    let (header, shape) = (npy::Header::of_blob(blobs, blob)?, grid.shape());
-    let rows = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
-    let mut axes: Vec<usize> = match header.shape[..] {
-        [length] if shape.get(rows) == Some(&length) => vec![rows],
-        [_, ..] if shape.ends_with(&header.shape) && header.shape.len() > 1 => {
-            (shape.len() - header.shape.len()..shape.len()).collect()
-        }
-        _ => {
-            let detail = format!("got latitudes of shape {:?} for a grid of shape {shape:?}", header.shape);
-            return Err(FileFault::new("lat-length", detail, "provide one latitude per grid row or per grid point"));
-        }
-    };
-    if header.fortran {
-        axes.reverse();
-    }
-    let mut bytes = vec![0; (header.count() * header.number.bytes()) as usize];
-    blobs.read(blob, header.data_start, &mut bytes)?;
-    let mut values = vec![0.0; header.count() as usize];
-    header.number.decode(&bytes, &mut values);
+    let (axes, values) = area::array_on(grid, blob, ("latitude", "lat-length"), blobs)?;
     Ok(Coordinate { name: "lat".into(), units: "degrees_north".into(), axes, values })
 }
 
@@ -245,7 +261,9 @@ fn weights(
         ));
     }
     if !grid.is_regular() {
-        warnings.push("the grid is irregular, so the cosine of latitude may not reflect its cell areas".into());
+        let fix = "provide them as in `area=@areacello.nc`";
+        warnings
+            .push(format!("the grid is irregular, so the cosine of latitude may not reflect its cell areas; {fix}"));
     }
     let weight = |north: &f64| {
         let cos = core_math::cos(north.to_radians()).clamp(0.0, 1.0);

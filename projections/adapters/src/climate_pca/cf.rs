@@ -61,6 +61,12 @@ const ENSEMBLE: Role = Role {
     units: &[],
     axis: "E",
 };
+const AREA: Role = Role {
+    names: &["area", "cell_area", "areacell", "areacella", "areacello", "tarea"],
+    standard_name: "cell_area",
+    units: &[],
+    axis: "",
+};
 const HORIZONTAL_NAMES: [&str; 16] = [
     "x",
     "y",
@@ -383,7 +389,7 @@ impl<'a> Field<'a> {
             .or_else(|| times().next())
             .or_else(|| free().find(|dimension| self.dimension(*dimension).record));
         known.or_else(|| {
-            let guess = free().next()?;
+            let guess = free().next().filter(|_| !AREA.matches(self.variable))?;
             warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
             Some(guess)
         })

@@ -2,6 +2,7 @@
 //!
 //! A shard converts a *run* of consecutive files. The runs depend only on the files, so that errors do too.
 
+use super::area::{self, AreaFile};
 use super::catalog::Catalog;
 use super::grid::Grid;
 use super::members::{FILES_MAX, Members, field_fault, job_fault};
@@ -56,6 +57,8 @@ pub struct Listing {
     pub members: Vec<Member>,
     #[serde(deserialize_with = "at_most::<_, _, RUN_PIECES_MAX>")]
     pub pieces: Vec<Piece>,
+    /// The area of each point in canonical order, if this shard read them.
+    pub areas: Option<Vec<f64>>,
 }
 
 impl Listing {
@@ -71,6 +74,10 @@ impl Listing {
         memory::reserve(blobs, held + memory::listing_bytes(bytes))?;
         let is_valid = |listing: &Listing| {
             listing.grid.is_consistent()
+                && listing
+                    .areas
+                    .iter()
+                    .all(|areas| areas.len() as u64 == listing.grid.points() && area::check(areas).is_ok())
                 && listing.members.iter().all(Member::is_consistent)
                 && listing.pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
                 && listing.members.iter().map(|member| member.samples).sum::<u64>()
@@ -156,7 +163,16 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
         }
         files.push(source.member);
     }
-    Catalog::new(spec, &members, first.expect("a spec has members"), &files, blobs).map(drop)
+    let (grid, at_area) = (first.expect("a spec has members"), |fault| FileFault::from(fault).at(area::POINTER));
+    let areas = match AreaFile::of(spec, &members, blobs).map_err(at_area)? {
+        Some(file) if file.input.format == Format::Hdf5 => return Ok(()),
+        Some(file) => {
+            memory::reserve(blobs, held + 2 * memory::POINT_BYTES * grid.points()).map_err(at_area)?;
+            Some(file.read(&grid, blobs)?)
+        }
+        None => None,
+    };
+    Catalog::new(spec, &members, grid, &files, areas, blobs).map(drop)
 }
 
 /// Splits the members into stages, and those into runs. There are at most 2 · [`RUN_SHARES`] + 1 runs.
@@ -192,7 +208,8 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
     };
     let runs = stages[index].iter().map(|run| Ok((run.start, run.clone().map(input).collect::<Result<_, Fault>>()?)));
     let runs = runs.collect::<Result<_, Fault>>()?;
-    Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32 })
+    let area = AreaFile::of(spec, &members, blobs)?;
+    Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
 }
 
 /// Combines the results of all runs, in order.
@@ -202,14 +219,14 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
 pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<(Catalog, Vec<Piece>), Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let (mut first, mut files, mut pieces): (Option<Grid>, Vec<Member>, Vec<Piece>) = (None, Vec::new(), Vec::new());
-    let mut held = memory::members_bytes(&members);
+    let (mut held, mut areas) = (memory::members_bytes(&members), None);
     for ShardResult(result) in results {
         let listing = Listing::read(blobs, &result[0], held)?.expect("stored results passed their checks");
         match &first {
             Some(first) => first.check_matches(&listing.grid).map_err(|f| job_fault(members.blame(files.len(), f)))?,
             None => {
                 held += memory::POINT_BYTES * listing.grid.points();
-                first = Some(listing.grid);
+                (first, areas) = (Some(listing.grid), listing.areas);
             }
         }
         held += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
@@ -220,7 +237,8 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
             return Err(Fault::new("too-large", detail));
         }
     }
-    let catalog = Catalog::new(spec, &members, first.expect("a stage has shards"), &files, blobs).map_err(job_fault)?;
+    let catalog =
+        Catalog::new(spec, &members, first.expect("a stage has shards"), &files, areas, blobs).map_err(job_fault)?;
     Ok((catalog, pieces))
 }
 

@@ -40,6 +40,17 @@ pub fn describe() -> Kind {
                 "Area weighting of the anomalies: the square root of the cosine of latitude, the cosine itself, or \
                  none. Defaults to `sqrt_cos_lat` if there are latitudes.",
             ),
+            optional(
+                "area",
+                Type::Blob,
+                "Cell areas in any unit, instead of `weights`: a NetCDF file such as CMIP's `areacello`, or a `.npy` \
+                 file with one value per grid row or per grid point. Anomalies are weighted by √(area / largest area).",
+            ),
+            optional(
+                "area_var",
+                Type::String,
+                "NetCDF variable with the cell areas: in `area` if that is given, and otherwise in the first member.",
+            ),
             with_default(
                 "center",
                 Type::Enum(&["grand", "member"]),
@@ -51,6 +62,13 @@ pub fn describe() -> Kind {
                 Type::Enum(&["none", "monthly", "daily"]),
                 "none",
                 "Remove the seasonal cycle by subtracting the mean of each calendar month or of each calendar day.",
+            ),
+            with_default(
+                "detrend",
+                Type::Boolean,
+                false,
+                "Remove the least-squares linear trend in time at each grid point. If `center` is `member`, each \
+                 member has its own trend.",
             ),
             with_default(
                 "ddof",

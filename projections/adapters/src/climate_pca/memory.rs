@@ -9,7 +9,7 @@ use super::members::Members;
 use super::netcdf::HEADER_MEMORY_BYTES;
 use super::solution;
 use super::source::Format;
-use super::stage::{Input, ORDER_MAX, Size, Stage, Step};
+use super::stage::{Conversion, ORDER_MAX, Size, Stage, Step};
 use crate::memory::shard_resources;
 use crate::npy;
 use forge_event::Resources;
@@ -66,7 +66,7 @@ pub fn result_bytes(stage: &Stage, shard: usize) -> u64 {
     let Stage::Compute(matrix, step) = stage else { return 0 };
     let size = matrix.size;
     match step {
-        Step::Mean => DOUBLE * size.groups * matrix.mean_points,
+        Step::Mean => DOUBLE * size.coefficients() * matrix.mean_points,
         Step::Gram { edge } => DOUBLE * edge * edge,
         Step::Solve { .. } => DOUBLE * solution::length(size, size.modes),
         Step::Reconstruct { samples, .. } => npy::HEADER_BYTES_MAX + DOUBLE * samples[shard] * size.points,
@@ -76,7 +76,7 @@ pub fn result_bytes(stage: &Stage, shard: usize) -> u64 {
 /// Returns an upper bound on what an agent needs for any shard of a stage.
 pub fn resources(stage: &Stage) -> Resources {
     let (size, step) = match stage {
-        Stage::Convert(conversion) => return conversion_resources(conversion.runs.iter().flat_map(|(_, run)| run)),
+        Stage::Convert(conversion) => return conversion_resources(conversion),
         Stage::Compute(matrix, step) => (matrix.size, step),
     };
     let largest = (0..stage.shards() as usize).map(|shard| result_bytes(stage, shard)).max().unwrap_or(0);
@@ -92,11 +92,14 @@ pub fn resources(stage: &Stage) -> Resources {
     }
 }
 
-fn conversion_resources<'a>(inputs: impl Iterator<Item = &'a Input>) -> Resources {
+fn conversion_resources(conversion: &Conversion) -> Resources {
     /// The metadata, coordinates and caches of the NetCDF-4 reader.
     const HDF5_BYTES: u64 = 96 << 20;
     /// The manifest, and the times of a run.
     const LISTS_BYTES: u64 = 32 << 20;
+    let inputs = (0..conversion.runs.len()).flat_map(|shard| conversion.inputs(shard));
+    // The areas have a grid of their own, and both grids are copied to match them.
+    let area_bytes = conversion.area_of(0).map_or(0, |_| POINT_BYTES * POINTS_MAX.min(conversion.runs[0].1[0].bytes));
     let needs = inputs.map(|input| match input.format {
         // A slab is in memory raw and decoded, and a chunk compressed, decompressed and unshuffled.
         Format::Hdf5 => [5, 1].map(|copies| HDF5_BYTES + copies * hdf5_slab_bytes_max(input.bytes)),
@@ -106,5 +109,5 @@ fn conversion_resources<'a>(inputs: impl Iterator<Item = &'a Input>) -> Resource
         }
     });
     let [memory, scratch_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
-    Resources { scratch_bytes, ..shard_resources(memory + LISTS_BYTES + PIECE_BYTES_MAX) }
+    Resources { scratch_bytes, ..shard_resources(memory + area_bytes + LISTS_BYTES + PIECE_BYTES_MAX) }
 }

@@ -6,12 +6,13 @@
 //! | Stage | A shard computes | Afterwards, the hub |
 //! |---|---|---|
 //! | convert | plain rows of floats from a run of files | compares their descriptions and writes the [`catalog`] |
-//! | mean | the means and the mask of some points | |
+//! | mean | the means, the trends and the mask of some points | |
 //! | gram | a tile of Y Yᵀ or Yᵀ Y, if one of them is small enough | |
 //! | solve | all modes and their residuals | writes the EOFs and PCs |
 //! | reconstruct | one member's field from the modes, if requested | |
 
 pub mod anomalies;
+pub mod area;
 pub mod attributes;
 pub mod calendar;
 pub mod catalog;
@@ -54,7 +55,8 @@ use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
 
 /// Codes of errors in an input file, whose messages include the fix.
-pub const FILE_FAULTS: [&str; 18] = [
+pub const FILE_FAULTS: [&str; 19] = [
+    "bad-area",
     "bad-packing",
     "coordinate-differs",
     "infinite-value",

@@ -93,7 +93,7 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
     let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
         .max(least(MEAN_POINTS_MIN, size, hints))
-        .min(SHARD_MEANS_MAX / size.groups)
+        .min(SHARD_MEANS_MAX / size.coefficients())
         .clamp(size.points.div_ceil(MEAN_SHARDS_MAX), size.points);
     Ok(Matrix {
         size,
@@ -155,19 +155,23 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
     let means = anomalies.means(blobs, 0, 0..size.points)?;
     let mut warning = None;
     if let Some(point) = means.iter().position(|mean| *mean == PARTLY_MISSING) {
-        let (mut value, mut bytes, mut place) = ([0.0], Vec::new(), String::from("which has no latitude"));
+        let weight = if spec.has_areas() { "area" } else { "latitude" };
+        let (mut value, mut bytes, mut place) = ([0.0], Vec::new(), None);
         for sample in 0..size.samples {
             anomalies.values(blobs, sample, point as u64, &mut bytes, &mut value)?;
             if value[0].is_nan() {
                 let member = catalog.member_of(sample);
                 let name = Members::of(spec, blobs).map_err(job_fault)?.name(member);
-                place = format!("in sample {} of {name}", sample - catalog.spans[member].first);
+                place = Some(format!("in sample {} of {name}", sample - catalog.spans[member].first));
                 break;
             }
         }
         let count = counted(means.iter().filter(|mean| **mean == PARTLY_MISSING).count() as u64, "grid point");
         let index = catalog.grid.position(catalog.order[point].into());
-        warning = Some(format!("excluded {count} with missing values in some samples, such as {index:?} {place}"));
+        warning = Some(match place {
+            Some(place) => format!("excluded {count} with missing values in some samples, such as {index:?} {place}"),
+            None => format!("excluded {count} with incomplete data, such as {index:?}, which has no {weight}"),
+        });
     }
     if !means.iter().any(|mean| mean.is_finite()) {
         let cause = warning.unwrap_or_else(|| "all values are missing".into());
@@ -183,7 +187,9 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
 /// Estimates the cost of each shard.
 pub fn costs(stage: &Stage) -> ShardCosts {
     let (matrix, step) = match stage {
-        Stage::Convert(conversion) => return conversion.runs.iter().map(|(_, run)| conversion_ns(run)).collect(),
+        Stage::Convert(conversion) => {
+            return (0..conversion.runs.len()).map(|shard| conversion_ns(conversion.inputs(shard))).collect();
+        }
         Stage::Compute(matrix, step) => (matrix, step),
     };
     let size = matrix.size;
@@ -202,12 +208,12 @@ pub fn costs(stage: &Stage) -> ShardCosts {
     }
 }
 
-fn conversion_ns(run: &[Input]) -> u64 {
+fn conversion_ns<'a>(inputs: impl Iterator<Item = &'a Input>) -> u64 {
     let file_ns = |input: &Input| match input.format {
         Format::Hdf5 => HDF5_FILE_NS + input.bytes * HDF5_BYTE_NS,
         Format::Classic | Format::Npy => input.bytes * PLAIN_BYTE_NS,
     };
-    run.iter().map(file_ns).sum()
+    inputs.map(file_ns).sum()
 }
 
 /// Returns the time for converting a file with this many values that [`conversion_ns`] does not cover.

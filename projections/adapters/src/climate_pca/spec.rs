@@ -93,8 +93,12 @@ pub struct Spec {
     pub var: Option<String>,
     pub lat: Option<Latitude>,
     pub weights: Option<Weights>,
+    /// The file of the cell areas. With only `area_var`, they are in the first member.
+    pub area: Option<Digest>,
+    pub area_var: Option<String>,
     pub center: Center,
     pub deseasonalize: Deseasonalize,
+    pub detrend: bool,
     pub ddof: u64,
     pub modes: Option<u64>,
     pub mask: Mask,
@@ -117,13 +121,18 @@ impl Spec {
         self.outputs.contains(&output)
     }
 
+    pub fn has_areas(&self) -> bool {
+        self.area.is_some() || self.area_var.is_some()
+    }
+
     pub fn selection(&self) -> Selection {
         Selection { layout: self.layout, var: self.var.clone(), mask: self.mask }
     }
 
     /// Returns the blobs that the spec itself names, sorted and deduplicated.
     pub fn inputs(&self) -> Vec<Digest> {
-        let mut inputs: Vec<Digest> = self.members.iter().flatten().copied().chain(self.manifest).collect();
+        let mut inputs: Vec<Digest> =
+            self.members.iter().flatten().copied().chain(self.manifest).chain(self.area).collect();
         if let Some(Latitude::Blob(digest)) = self.lat {
             inputs.push(digest);
         }
@@ -146,9 +155,13 @@ impl Spec {
             }
             _ => {}
         }
-        if let Some(name) = spec.var.as_ref().filter(|name| !(1..=NAME_BYTES_MAX).contains(&name.len())) {
+        if spec.weights.is_some() && spec.has_areas() {
+            faults.add("/spec/weights", "conflict", "`weights` cannot be combined with cell areas", "remove `weights`");
+        }
+        for (pointer, name) in [("/spec/var", &spec.var), ("/spec/area_var", &spec.area_var)] {
+            let Some(name) = name.as_ref().filter(|name| !(1..=NAME_BYTES_MAX).contains(&name.len())) else { continue };
             let detail = format!("the variable name must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
-            faults.add("/spec/var", "out-of-range", detail, "use a variable name listed by `ncdump -h`");
+            faults.add(pointer, "out-of-range", detail, "use a variable name listed by `ncdump -h`");
         }
         for (i, output) in spec.outputs.iter().enumerate() {
             if spec.outputs[..i].contains(output) {

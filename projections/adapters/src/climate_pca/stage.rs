@@ -1,5 +1,6 @@
 //! Plans, payloads and results for each stage.
 
+use super::area::AreaFile;
 use super::map::Outline;
 use super::source::Format;
 use super::spec::Selection;
@@ -22,10 +23,17 @@ pub struct Size {
     pub points: u64,
     /// The number of means per point.
     pub groups: u64,
+    /// The number of linear trends per point: none, one, or one per member.
+    pub trends: u64,
     pub modes: u64,
 }
 
 impl Size {
+    /// Returns the number of values that the mean stage fits at each point: the means, then the slopes.
+    pub fn coefficients(self) -> u64 {
+        self.groups + self.trends
+    }
+
     /// Whether the eigenproblem is that of Y Yᵀ (samples × samples) rather than Yᵀ Y (points × points).
     pub fn is_dual(self) -> bool {
         self.samples <= self.points
@@ -70,6 +78,19 @@ pub struct Conversion {
     pub runs: Vec<(usize, Vec<Input>)>,
     /// The number of conversion stages of the job.
     pub stages: u32,
+    pub area: Option<AreaFile>,
+}
+
+impl Conversion {
+    /// Returns the file of the cell areas if this shard reads it.
+    pub fn area_of(&self, shard: usize) -> Option<&AreaFile> {
+        self.area.as_ref().filter(|_| self.runs[shard].0 == 0)
+    }
+
+    /// Returns the files that a shard parses.
+    pub fn inputs(&self, shard: usize) -> impl Iterator<Item = &Input> {
+        self.runs[shard].1.iter().chain(self.area_of(shard).map(|area| &area.input))
+    }
 }
 
 /// Consecutive samples as little-endian floats: one row each, in canonical order, with NaN for missing values.
@@ -86,7 +107,7 @@ pub struct Matrix {
     pub size: Size,
     pub catalog: Digest,
     pub pieces: Vec<Piece>,
-    /// The results of the mean stage: groups × `mean_points` doubles each, and fewer in the last.
+    /// The results of the mean stage: coefficients × `mean_points` doubles each, and fewer in the last.
     pub means: Vec<Digest>,
     pub mean_points: u64,
     /// The time per point for decompressing the files that their size did not pay for. The mean stage charges it.
@@ -110,7 +131,7 @@ impl Matrix {
 /// What a stage after the conversion computes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// The means, and with them the mask.
+    /// The means and trends, and with them the mask.
     Mean,
     /// The Gram matrix, in tiles of `edge` × `edge` entries.
     Gram { edge: u64 },
@@ -159,8 +180,8 @@ impl Stage {
     /// Returns the blobs that a shard may read, sorted.
     pub fn blobs(&self, shard: ShardIndex) -> Vec<Digest> {
         let mut blobs: Vec<Digest> = match self {
-            Stage::Convert(Conversion { manifest, runs, .. }) => {
-                runs[shard as usize].1.iter().map(|input| input.blob).chain(*manifest).collect()
+            Stage::Convert(conversion) => {
+                conversion.inputs(shard as usize).map(|input| input.blob).chain(conversion.manifest).collect()
             }
             Stage::Compute(matrix, step) => {
                 let mut blobs = vec![matrix.catalog];

@@ -4,11 +4,12 @@ use super::calendar::Times;
 use super::members::{Members, field_fault};
 use super::source::Member;
 use super::spec::{Center, Deseasonalize, Spec};
+use super::stage::Size;
 use crate::results::format::counted;
 use alloc::collections::BTreeMap;
-use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use forge_projections::adapter::SpecFault;
 
 /// Returns the times of all samples, or `None` unless all members have comparable ones.
@@ -99,4 +100,47 @@ pub fn groups(
         warnings.push(format!("the anomalies are zero in {samples}, whose mean has no other sample"));
     }
     Ok((groups, known.len() as u64))
+}
+
+/// Returns the time of each sample minus the mean time of its group, or nothing if no trend is removed.
+///
+/// These times are orthogonal to the groups, so a regression on them alone yields the slope of the joint least-squares
+/// fit of the means and the trend (Frisch-Waugh-Lovell theorem).
+///
+/// # Errors
+/// `no-time` if the times do not determine a trend.
+pub fn trend_times(
+    size: Size,
+    members: &Members,
+    files: &[Member],
+    times: Option<&Times>,
+    groups: &[u32],
+    warnings: &mut Vec<String>,
+) -> Result<Vec<f64>, SpecFault> {
+    if size.trends == 0 {
+        return Ok(Vec::new());
+    }
+    // An array cannot have dates, so it is in doubt only if a trend spans several of them.
+    if times.is_none() && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
+        warnings.push("without dates, the trend assumes that the samples are consecutive and equally spaced".into());
+    }
+    let time = |sample: usize| times.map_or(sample as f64, |times| (times.seconds[sample] - times.seconds[0]) as f64);
+    let mut totals = vec![(0.0, 0.0); size.groups as usize];
+    for (sample, group) in groups.iter().enumerate() {
+        let (sum, count) = &mut totals[*group as usize];
+        (*sum, *count) = (*sum + time(sample), *count + 1.0);
+    }
+    let means = groups.iter().map(|group| totals[*group as usize]).map(|(sum, count)| sum / count);
+    let centered: Vec<f64> = means.enumerate().map(|(sample, mean)| time(sample) - mean).collect();
+    let mut rest = &centered[..];
+    for (index, file) in files.iter().enumerate().take(size.trends as usize) {
+        let fitted;
+        (fitted, rest) = rest.split_at(if size.trends > 1 { file.samples } else { size.samples } as usize);
+        if fitted.iter().all(|time| *time == 0.0) {
+            let detail = "a trend requires samples at different times that share a mean";
+            let fault = field_fault("/spec/detrend", "no-time", detail, "use a longer record, or set `detrend=false`");
+            return Err(if size.trends > 1 { members.blame(index, fault) } else { fault });
+        }
+    }
+    Ok(centered)
 }

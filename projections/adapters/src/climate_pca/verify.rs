@@ -8,7 +8,7 @@ use super::convert::{Listing, RUN_PIECES_MAX};
 use super::memory;
 use super::solution::{self, NEGLIGIBLE, Solution};
 use super::source::{Format, Member};
-use super::stage::{Input, ShardResult, Stage, Step};
+use super::stage::{Conversion, Input, ShardResult, Stage, Step};
 use crate::check_rng::CheckRng;
 use crate::npy::{Dtype, Header};
 use alloc::vec;
@@ -50,7 +50,7 @@ fn fails(holds: bool, bit: u32) -> u32 {
 pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let ShardResult(result) = ShardResult::decode(result).expect("check_result accepted it");
     let (matrix, step) = match stage {
-        Stage::Convert(conversion) => return check_listing(&conversion.runs[shard as usize].1, &result, blobs),
+        Stage::Convert(conversion) => return check_listing(conversion, shard as usize, &result, blobs),
         Stage::Compute(matrix, step) => (matrix, step),
     };
     let whole = matches!(step, Step::Mean | Step::Gram { .. }).then(|| 2 * memory::result_bytes(stage, 0));
@@ -66,13 +66,15 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
 }
 
 /// Checks the form and the sizes. Only a spot check can verify the values without parsing the files again.
-fn check_listing(files: &[Input], result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
+fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let files = &conversion.runs[shard].1;
     let is_complete = |listing: &Listing| {
         // Later stages are priced by the number of values, each of which takes a byte unless the file is compressed.
         let fits = |(member, file): (&Member, &Input)| {
             file.format == Format::Hdf5 || member.samples * listing.grid.points() <= file.bytes
         };
         listing.members.len() == files.len()
+            && listing.areas.is_some() == conversion.area_of(shard).is_some()
             && listing.members.iter().zip(files).all(fits)
             && listing.pieces.iter().map(|piece| &piece.blob).eq(&result[1..])
     };
@@ -110,7 +112,9 @@ impl Check<'_> {
 
     fn means(&mut self, points: Range<u64>) -> Result<u32, Fault> {
         let width = points.end - points.start;
-        let Some(means) = self.whole(self.anomalies.matrix.size.groups * width)? else { return Ok(CHECK_LENGTH) };
+        let Some(means) = self.whole(self.anomalies.matrix.size.coefficients() * width)? else {
+            return Ok(CHECK_LENGTH);
+        };
         let (start, width) = (self.draw(0..width) as usize, width as usize);
         let masks = means.iter().zip(means[..width].iter().cycle());
         let mut bits =
@@ -188,7 +192,7 @@ impl Check<'_> {
         let mut start = vec![0; header.data_start as usize];
         self.blobs.read(&self.blob, 0, &mut start)?;
         let anomaly = Solution::open(self.blobs, solution, size)?.anomaly(span.first + row, point)?;
-        let mean = self.anomalies.means(self.blobs, catalog.groups[(span.first + row) as usize], point..point + 1)?[0];
+        let mean = self.anomalies.baseline(self.blobs, span.first + row, point..point + 1)?[0];
         let expected = restored(anomaly, mean, catalog.weights[point as usize]);
         let at = header.data_start / 8 + row * size.points + u64::from(catalog.order[point as usize]);
         let found = doubles(self.blobs, &self.blob, at, 1)?[0];

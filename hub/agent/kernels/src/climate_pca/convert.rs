@@ -6,6 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_adapters::climate_pca::anomalies::bits_of;
+use forge_adapters::climate_pca::area::{self, AreaFile};
 use forge_adapters::climate_pca::cf;
 use forge_adapters::climate_pca::convert::{Listing, PIECE_BYTES_MAX, RUN_PIECES_MAX, SLAB_BYTES};
 use forge_adapters::climate_pca::grid::Grid;
@@ -51,9 +52,25 @@ pub fn run(
         }
     }
     output.flush(host)?;
-    let listing = Listing { grid: output.grid.ok_or(Stop::BadPayload)?, members, pieces: output.pieces };
+    let grid = output.grid.ok_or(Stop::BadPayload)?;
+    let areas = conversion.area_of(shard).map(|file| areas(file, &grid, host, hdf5)).transpose();
+    let areas = areas.map_err(|stop| match stop {
+        Stop::Failed { code, detail } => Stop::failed(code, format!("cell areas: {}", area::reworded(&detail))),
+        other => other,
+    })?;
+    let listing = Listing { grid, members, pieces: output.pieces, areas };
     let pieces = listing.pieces.iter().map(|piece| piece.blob);
     Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
+}
+
+fn areas(file: &AreaFile, grid: &Grid, host: &mut dyn Host, hdf5: Hdf5Reader<'_>) -> Result<Vec<f64>, Stop> {
+    let areas = if file.input.format == Format::Hdf5 {
+        let (source, slab) = hdf5(&file.input, &file.selection, 0, host)?;
+        area::of_source(grid, &source, &slab)
+    } else {
+        file.read(grid, host.blobs())
+    };
+    Ok(areas.map_err(job_fault)?)
 }
 
 fn open<'a>(

@@ -66,7 +66,7 @@ fn reconstruct(anomalies: &Anomalies<'_>, solution: Digest, member: usize, blobs
     let rows = (span.first as usize..(span.first + span.samples) as usize).map(|sample| {
         let mut sums = vec![0.0; size.points as usize];
         modes.iter().for_each(|(pc, eof)| dense::add_scaled(&mut sums, pc[sample], eof));
-        let means = anomalies.means(blobs, catalog.groups[sample], 0..size.points)?;
+        let means = anomalies.baseline(blobs, sample as u64, 0..size.points)?;
         let values =
             sums.iter().zip(means).zip(&catalog.weights).map(|((sum, mean), weight)| restored(*sum, mean, *weight));
         Ok(bytes_of(&catalog.in_output_order(values)))

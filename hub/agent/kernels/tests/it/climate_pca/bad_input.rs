@@ -67,7 +67,8 @@ fn valid_specs_are_accepted_and_canonical() {
     let (member, lat) = (spec["members"][0].as_str().expect("a string"), spec["lat"].as_str().expect("a string"));
     let expected = format!(
         "{{\"members\":[\"{member}\"],\"manifest\":null,\"layout\":\"npy\",\"var\":null,\"lat\":\"{lat}\",\
-         \"weights\":\"sqrt_cos_lat\",\"center\":\"grand\",\"deseasonalize\":\"none\",\"ddof\":1,\"modes\":3,\
+         \"weights\":\"sqrt_cos_lat\",\"area\":null,\"area_var\":null,\"center\":\"grand\",\
+         \"deseasonalize\":\"none\",\"detrend\":false,\"ddof\":1,\"modes\":3,\
          \"mask\":\"nan\",\"outputs\":[\"eofs\"],\"strict\":false}}"
     );
     assert_eq!(canonical, expected);

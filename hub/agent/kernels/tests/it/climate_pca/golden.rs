@@ -51,7 +51,7 @@ fn encodings_match_the_golden_file() {
 fn largest_plan_and_payload_fit_inline() {
     let (blob, most) = (Digest([255; 32]), u64::MAX);
     let matrix = Matrix {
-        size: Size { samples: most, points: most, groups: most, modes: most },
+        size: Size { samples: most, points: most, groups: most, trends: most, modes: most },
         catalog: blob,
         pieces: vec![Piece { blob, samples: SAMPLES_MAX, dtype: Dtype::F64 }; PIECES_MAX],
         means: vec![blob; MEAN_SHARDS_MAX as usize],

@@ -1,5 +1,6 @@
 //! Tests of `climate_pca`: conformance, agreement with reference implementations, and invalid inputs.
 
+mod areas_and_trends;
 mod attributes;
 mod bad_input;
 mod checks;

@@ -1,0 +1,199 @@
+//! The user's own cell areas, matched to the grid of the field.
+//!
+//! They may be in a NetCDF-4 file, so the shard that converts the first member reads them.
+
+use super::anomalies::bits_of;
+use super::cf;
+use super::grid::{Coordinate, Grid};
+use super::members::{Members, field_fault};
+use super::source::{Format, PlainFile, Source};
+use super::spec::{Mask, Selection, Spec};
+use super::stage::Input;
+use crate::faults::FileFault;
+use crate::npy;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, SpecFault};
+use serde::{Deserialize, Serialize};
+
+pub const POINTER: &str = "/spec/area";
+/// Exceeds the Earth's surface in cm², so a larger value is an undeclared fill value.
+const AREA_MAX: f64 = 1e19;
+
+/// Where the areas are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AreaFile {
+    pub input: Input,
+    pub selection: Selection,
+}
+
+impl AreaFile {
+    /// Returns the file that a spec names, if any.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn of(spec: &Spec, members: &Members, blobs: &dyn Blobs) -> Result<Option<AreaFile>, Fault> {
+        let Some(blob) = spec.area.or(spec.area_var.as_ref().map(|_| members.files[0].0)) else { return Ok(None) };
+        let input = Input { blob, bytes: blobs.bytes(&blob)?, format: Format::of(blobs, &blob, None)? };
+        Ok(Some(AreaFile {
+            input,
+            selection: Selection { layout: None, var: spec.area_var.clone(), mask: Mask::Fill },
+        }))
+    }
+
+    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file.
+    ///
+    /// # Errors
+    /// If the file is malformed, or see [`of_source`].
+    pub fn read(&self, grid: &Grid, blobs: &dyn Blobs) -> Result<Vec<f64>, SpecFault> {
+        let Input { blob, format, .. } = &self.input;
+        if *format == Format::Npy {
+            if self.selection.var.is_some() {
+                return Err(fault("a `.npy` file has no variables", "remove `area_var`, and use `area=@area.npy`"));
+            }
+            let (axes, values) = array_on(grid, blob, ("area", "bad-area"), blobs).map_err(|f| f.at(POINTER))?;
+            return spread(grid, &axes, &values);
+        }
+        let (header, source) = cf::open(blobs, blob, *format, &self.selection).map_err(|fault| SpecFault {
+            pointer: POINTER.into(),
+            fix: fault.fix.as_deref().map(reworded),
+            ..fault
+        })?;
+        let slab = source.read(&PlainFile { blobs, blob, header: &header }, 0..1).map_err(|f| f.at(POINTER))?;
+        of_source(grid, &source, &slab)
+    }
+}
+
+/// Adapts the advice about a member's file to the file of the areas.
+pub fn reworded(advice: &str) -> String {
+    advice.replace("`var=", "`area_var=")
+}
+
+fn fault(detail: impl Into<String>, fix: &str) -> SpecFault {
+    field_fault(POINTER, "bad-area", detail, fix)
+}
+
+/// Reads a `.npy` file with one `noun` per grid row or grid point. Returns the axes that it spans, and its values.
+///
+/// # Errors
+/// If the file is malformed, or with `code` if it has another shape.
+pub fn array_on(
+    grid: &Grid,
+    blob: &Digest,
+    (noun, code): (&str, &'static str),
+    blobs: &dyn Blobs,
+) -> Result<(Vec<usize>, Vec<f64>), FileFault> {
+    let (header, shape) = (npy::Header::of_blob(blobs, blob)?, grid.shape());
+    let rows = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
+    let mut axes: Vec<usize> = match header.shape[..] {
+        [_, _, ..] if shape.ends_with(&header.shape) => (shape.len() - header.shape.len()..shape.len()).collect(),
+        [length] if shape.get(rows) == Some(&length) => vec![rows],
+        _ => {
+            let detail = format!("got {noun}s of shape {:?} for a grid of shape {shape:?}", header.shape);
+            return Err(FileFault::new(code, detail, "provide one value per grid row or per grid point"));
+        }
+    };
+    if header.fortran {
+        axes.reverse();
+    }
+    let mut bytes = vec![0; (header.count() * header.number.bytes()) as usize];
+    blobs.read(blob, header.data_start, &mut bytes)?;
+    let mut values = vec![0.0; header.count() as usize];
+    header.number.decode(&bytes, &mut values);
+    Ok((axes, values))
+}
+
+/// Returns the area of each point in canonical order, from the stored values of a NetCDF variable.
+///
+/// # Errors
+/// `bad-area` if the variable is not on the grid, or its values are not areas.
+pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
+    let (name, samples) = (&source.member.variable, source.member.samples);
+    if samples > 1 {
+        let detail = format!("`{name}` has an axis of length {samples} that is not recognized as spatial");
+        return Err(fault(detail, "set `area_var` to a variable without time, whose `standard_name` is \"cell_area\""));
+    }
+    let fix = "provide the areas on the grid of the field";
+    let Some(axes) = axes_of(grid, &source.grid) else {
+        return Err(fault(
+            format!("`{name}` has the axes {:?}, but the field has {:?}", source.grid.axes, grid.axes),
+            fix,
+        ));
+    };
+    let [ours, theirs] = shared_coordinates(grid, &source.grid, &axes);
+    if ours.check_matches(&theirs).is_err() {
+        return Err(fault(format!("the coordinates of `{name}` do not match those of the field"), fix));
+    }
+    let mut stored = vec![0.0; source.sample_values() as usize];
+    source.decoding.decode(slab, f64::NAN, &mut stored);
+    source.merge_versions(&mut stored);
+    let mut values = vec![0.0; ours.points() as usize];
+    for (to, from) in ours.order(false).into_iter().zip(theirs.order(false)) {
+        values[to as usize] = stored[from as usize];
+    }
+    spread(grid, &axes, &values)
+}
+
+/// Returns the field's axis for each axis of the areas: by name, as latitude or longitude, or else by position.
+fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
+    let horizontal = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
+    // Positions count only if the coordinates will confirm them, or if the field has none to contradict them.
+    let by_position = (field.latitude.is_some() && areas.latitude.is_some()) || field.coordinates().next().is_none();
+    let skipped = field.axes.len().checked_sub(areas.axes.len())?;
+    let mut axes = Vec::new();
+    for (at, (name, length)) in areas.axes.iter().enumerate() {
+        let named = field.axes.iter().position(|(other, _)| other == name);
+        let role = horizontal(areas).iter().position(|axis| *axis == Some(at));
+        let axis = named.or_else(|| horizontal(field)[role?]).or(by_position.then_some(skipped + at));
+        axes.push(axis.filter(|axis| field.axes[*axis].1 == *length && !axes.contains(axis))?);
+    }
+    Some(axes)
+}
+
+/// Returns both grids on the axes of the areas, with only the coordinates that both have.
+fn shared_coordinates(field: &Grid, areas: &Grid, axes: &[usize]) -> [Grid; 2] {
+    let pair = |ours: Option<&Coordinate>, theirs: Option<&Coordinate>| {
+        let moved = ours?.axes.iter().map(|axis| axes.iter().position(|other| other == axis));
+        Some((Coordinate { axes: moved.collect::<Option<_>>()?, ..ours?.clone() }, theirs?.clone()))
+    };
+    let north = pair(field.latitude.as_ref(), areas.latitude.as_ref()).unzip();
+    let east = pair(field.longitude.as_ref(), areas.longitude.as_ref()).unzip();
+    let named = |theirs: &Coordinate| pair(field.others.iter().find(|ours| ours.name == theirs.name), Some(theirs));
+    let others: (Vec<_>, Vec<_>) = areas.others.iter().filter_map(named).unzip();
+    [(north.0, east.0, others.0), (north.1, east.1, others.1)].map(|(latitude, longitude, others)| Grid {
+        axes: areas.axes.clone(),
+        latitude,
+        longitude,
+        others,
+    })
+}
+
+/// Checks values that span some axes of the grid, and repeats them along the others.
+fn spread(grid: &Grid, axes: &[usize], values: &[f64]) -> Result<Vec<f64>, SpecFault> {
+    check(values)?;
+    Ok(grid.indices(axes).into_iter().map(|index| f64::from_bits(bits_of(values[index as usize]))).collect())
+}
+
+/// Checks that values are areas or missing.
+///
+/// # Errors
+/// `bad-area` if one is out of range, or none is positive.
+pub fn check(areas: &[f64]) -> Result<(), SpecFault> {
+    if let Some(invalid) = areas.iter().find(|area| !area.is_nan() && !(0.0..=AREA_MAX).contains(*area)) {
+        let detail = format!("an area is {invalid:?}; it must be between 0 and {AREA_MAX:e}");
+        return Err(fault(detail, "mark missing areas with NaN or a declared `_FillValue`"));
+    }
+    if !areas.iter().any(|area| *area > 0.0) {
+        return Err(fault("all areas are zero or missing", "provide the area of each grid cell"));
+    }
+    Ok(())
+}
+
+/// Returns `√(area / largest area)`. Like the cosine of latitude, it has no unit and is at most 1.
+pub fn weights(mut areas: Vec<f64>) -> Vec<f64> {
+    let largest = areas.iter().copied().fold(0.0, f64::max);
+    areas.iter_mut().filter(|area| !area.is_nan()).for_each(|area| *area = libm::sqrt(*area / largest));
+    areas
+}
