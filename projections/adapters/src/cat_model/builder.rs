@@ -4,7 +4,7 @@ use super::gaps;
 use super::geo::wrapped;
 use super::spec::Wind;
 use super::table::{Row, fault};
-use super::tracks::{NODES_MAX, Node, ParsedNode, STEP_H_MAX, TRACK_NODES_MAX, TRACKS_MAX, millionths};
+use super::tracks::{ID_BYTES, NODES_MAX, Node, ParsedNode, STEP_H_MAX, TRACK_NODES_MAX, TRACKS_MAX, millionths};
 use crate::warnings::Warnings;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -76,6 +76,8 @@ pub struct Builder {
     storms: Vec<Storm>,
     /// Index of each storm by the digest of its ID, which may be as long as a row.
     ids: BTreeMap<Digest, usize>,
+    /// The ID of each storm as the ELT shows it, one per line.
+    pub labels: String,
     /// Index and ID of the storm being parsed.
     current: (usize, String),
     /// The first and last year in which a storm starts.
@@ -92,6 +94,7 @@ impl Builder {
             records_max,
             storms: Vec::new(),
             ids: BTreeMap::new(),
+            labels: String::new(),
             current: (0, String::new()),
             years: None,
             warnings: Warnings::default(),
@@ -131,20 +134,26 @@ impl Builder {
         let index = *self.ids.entry(Digest::of(id.as_bytes())).or_insert(self.storms.len());
         let is_new = index == self.storms.len();
         if is_new {
-            self.start_unnamed(line)?;
+            self.start_labelled(line, id)?;
         }
         self.current = (index, id.into());
         Ok(is_new)
     }
 
-    /// Starts a track that has no ID.
+    /// Starts a track whose ID may be empty, and need not be unique.
     ///
     /// # Errors
     /// Fails with `too-many-tracks`.
-    pub fn start_unnamed(&mut self, line: u64) -> Result<(), Fault> {
+    pub fn start_labelled(&mut self, line: u64, id: &str) -> Result<(), Fault> {
         if self.storms.len() == TRACKS_MAX {
             return Err(fault(line, "too-many-tracks", &format!("the file exceeds the limit of {TRACKS_MAX} tracks")));
         }
+        if id.len() > ID_BYTES {
+            let what = format!("truncated to {ID_BYTES} bytes in the event loss table");
+            self.warnings.count("long-id", ("storm ID", &what), format_args!("on line {line}"));
+        }
+        let kept = id.char_indices().take_while(|(at, c)| at + c.len_utf8() <= ID_BYTES);
+        self.labels.extend(kept.map(|(_, c)| if c.is_control() { ' ' } else { c }).chain(['\n']));
         self.current = (self.storms.len(), String::new());
         self.storms.push(Storm { line, seconds: None });
         Ok(())

@@ -47,11 +47,14 @@ pub fn document(
     let mut perspectives: Vec<Perspective> = (0..=u8::from(parsed.exposure.steps > 0)).map(empty).collect();
     let (results, mut wind_max) = (ShardResults::of(events), 0.0f64);
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
-        let mut text = String::new();
-        for row in piece?.iter().map(Row::decode) {
+        let (piece, mut text) = (piece?, String::new());
+        // The checks ensure that the rows are in the order of their tracks.
+        let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
+        let ids = elt::storm_ids(blobs, &parsed.tracks, first..last + 1)?;
+        for row in piece.iter().map(Row::decode) {
             perspectives.iter_mut().zip([row.loss, row.ground_up]).for_each(|(of, loss)| of.events.push(loss));
             wind_max = wind_max.max(row.max_wind);
-            row.csv(spec.cell_rate(row.track as usize), &mut text);
+            row.csv(spec.cell_rate(row.track as usize), &ids[(row.track - first) as usize], &mut text);
         }
         Ok(text.into_bytes())
     });

@@ -1,15 +1,18 @@
 //! The event loss table (ELT) and its binary and CSV encodings.
 
+use super::formats::TrackBlob;
+use super::tracks::ID_BYTES;
 use crate::json::write;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
 /// Size of an encoded row.
 pub const ROW_BYTES: usize = 36;
 /// The CSV header line.
-pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit,rate,ground_up_loss\n";
+pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit,rate,ground_up_loss,storm_id\n";
 
 /// One event of the ELT.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -47,12 +50,27 @@ impl Row {
         Row { track: word(0), member: word(4), loss, ground_up, max_wind, points_hit: word(32) }
     }
 
-    /// Appends the row as a CSV line, given the event's annual rate.
-    pub fn csv(&self, rate: f64, out: &mut String) {
+    /// Appends the row as a CSV line, given the event's annual rate and storm ID.
+    pub fn csv(&self, rate: f64, id: &str, out: &mut String) {
         let Row { track, member, loss, ground_up, max_wind, points_hit } = self;
         write(out, format_args!("{track},{member},{loss:?},0x{:016x},", loss.to_bits()));
-        write(out, format_args!("{max_wind:?},0x{:016x},{points_hit},{rate:?},{ground_up:?}\n", max_wind.to_bits()));
+        write(out, format_args!("{max_wind:?},0x{:016x},{points_hit},{rate:?},{ground_up:?},", max_wind.to_bits()));
+        if id.contains([',', '"', '\r', '\n']) {
+            write(out, format_args!("\"{}\"\n", id.replace('"', "\"\"")));
+        } else {
+            out.extend([id, "\n"]);
+        }
     }
+}
+
+/// Reads the storm IDs of a range of tracks.
+///
+/// # Errors
+/// Fails if the blob cannot be read.
+pub fn storm_ids(blobs: &dyn Blobs, tracks: &TrackBlob, range: Range<u32>) -> Result<Vec<String>, Fault> {
+    let mut ids = alloc::vec![[0; ID_BYTES]; range.len()];
+    blobs.read(&tracks.blob, tracks.ids_start() + u64::from(range.start) * ID_BYTES as u64, ids.as_flattened_mut())?;
+    Ok(ids.iter().map(|id| String::from_utf8_lossy(id.trim_ascii_end()).into()).collect())
 }
 
 /// Decodes the rows of a blob.
@@ -92,7 +110,7 @@ mod tests {
         let row = Row { track: 3, member: 9, loss: 528.5, ground_up: 600.0, max_wind: 70.25, points_hit: 50 };
         assert_eq!(rows(&row.encode()), [row]);
         let mut line = String::new();
-        row.csv(0.25, &mut line);
-        assert_eq!(line, "3,9,528.5,0x4080840000000000,70.25,0x4051900000000000,50,0.25,600.0\n");
+        row.csv(0.25, "AL041992", &mut line);
+        assert_eq!(line, "3,9,528.5,0x4080840000000000,70.25,0x4051900000000000,50,0.25,600.0,AL041992\n");
     }
 }

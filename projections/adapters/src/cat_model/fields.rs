@@ -3,7 +3,8 @@
 use super::rates::RATE_MAX;
 use super::spec::{MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX};
 use super::tracks::TRACKS_MAX;
-use crate::fields::{Kind, Type, between, list, optional, required, with_default};
+use crate::fields::{Entries, Kind, Type, between, list, optional, required, with_default};
+use alloc::boxed::Box;
 use alloc::vec;
 use core::f64::consts::PI;
 use serde_json::json;
@@ -57,6 +58,7 @@ pub fn describe() -> Kind {
             .unit("m/s"),
         required("mdr", list(between(0.0, 1.0), 1..=TABLE_MAX), "Mean damage ratio at each wind speed."),
     ];
+    let columns = Entries { key: Type::String, value: Type::String, count_max: 16, nullable: false };
     Kind {
         name: "cat_model",
         summary: "Tropical cyclone catastrophe model. Computes an event loss table (ELT), the average annual loss (AAL), and OEP and AEP curves.",
@@ -66,7 +68,13 @@ pub fn describe() -> Kind {
                 "tracks_format",
                 Type::Enum(&["auto", "csv", "hurdat2", "ibtracs", "storm"]),
                 "auto",
-                "Track file format: IBTrACS, HURDAT2, STORM, or CSV with the columns `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`. `auto` detects it from the first row.",
+                "Track file format: IBTrACS, HURDAT2, STORM, or CSV with the columns `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`. `auto` detects it from the first row, and also recognizes IRIS.",
+            ),
+            with_default(
+                "tracks_columns",
+                Type::Map(Box::new(columns)),
+                json!({}),
+                "The track file's own column names, as in `tracks_columns.vmax_ms=Wind`. The keys are `track` (the storm ID), `lat`, `lon`, `year`, `basin`, `node`; one of `time`, `dt_h`, `step_1h`, `step_3h` and `step_6h`; and `vmax`, `pcen`, `penv` and `rmax`, each with its unit.",
             ),
             required("exposure", Type::Blob, "Exposure file: an OED location file, or CSV with the columns `lat,lon,value` and optionally `deductible,limit`."),
             with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from each input track. They keep its intensity, even over land."),

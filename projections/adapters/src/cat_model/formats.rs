@@ -1,8 +1,9 @@
 //! Plans, payloads and results, encoded with postcard.
 
+use super::mapping::Mapping;
 use super::spec::{Format, Spec, Wind};
 use super::terms::STEP_BYTES;
-use super::tracks::NODE_BYTES;
+use super::tracks::{ID_BYTES, NODE_BYTES};
 use super::vulnerability::Vulnerability;
 use crate::encoding;
 use crate::shard_size::EqualShards;
@@ -29,10 +30,11 @@ pub const YEAR_BYTES: usize = 16;
 pub const POINT_BYTES: usize = 25;
 
 /// The input files, and the fields of the [`Spec`] that affect how they are read.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Files {
     pub tracks: Digest,
     pub tracks_format: Format,
+    pub tracks_columns: Mapping,
     pub exposure: Digest,
     pub wind: Wind,
     pub dt_h: Option<f64>,
@@ -42,7 +44,7 @@ pub struct Files {
 impl Files {
     pub fn of(spec: &Spec) -> Files {
         let Spec { tracks, tracks_format, exposure, wind, dt_h, strict, .. } = *spec;
-        Files { tracks, tracks_format, exposure, wind, dt_h, strict }
+        Files { tracks, tracks_format, tracks_columns: spec.tracks_columns.clone(), exposure, wind, dt_h, strict }
     }
 }
 
@@ -62,8 +64,13 @@ impl TrackBlob {
         u64::from(self.nodes) * NODE_BYTES as u64
     }
 
-    pub fn bytes(&self) -> u64 {
+    /// Returns the offset of the storm IDs.
+    pub fn ids_start(&self) -> u64 {
         self.index_start() + 4 * u64::from(self.count)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.ids_start() + ID_BYTES as u64 * u64::from(self.count)
     }
 }
 

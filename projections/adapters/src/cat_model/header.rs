@@ -1,6 +1,6 @@
 //! The header of a table: finds columns by name.
 
-use super::table::{Row, fault};
+use super::table::{Row, fault, is_data};
 use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
@@ -18,6 +18,8 @@ pub struct Header {
     shown: Vec<String>,
     /// See [`normalized`].
     names: Vec<String>,
+    /// The columns that were renamed, which take precedence over the others.
+    renamed: Vec<usize>,
 }
 
 /// Lowercases a name and joins its words with `_`, so that `Wind (m/s)` becomes `wind_m_s`. `%` is a word.
@@ -31,7 +33,31 @@ impl Header {
     pub fn new(row: &Row<'_>) -> Header {
         let given: Vec<String> = row.fields().iter().map(|field| String::from(*field)).collect();
         let shown = given.iter().map(|name| excerpt(name)).collect();
-        Header { names: given.iter().map(|name| normalized(name)).collect(), shown, given }
+        Header { names: given.iter().map(|name| normalized(name)).collect(), shown, given, renamed: Vec::new() }
+    }
+
+    /// Renames columns, given pairs of a new name and the name in the file. A column that had a new name loses it.
+    ///
+    /// # Errors
+    /// Fails with `missing-column` or `duplicate-column`.
+    pub fn renamed<'a>(mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Header, Fault> {
+        let original = self.clone();
+        for (new, old) in pairs {
+            let at = original.find(&[&normalized(old)])?.ok_or_else(|| original.missing(&[&excerpt(old)]))?;
+            self.names.iter_mut().filter(|name| *name == new).for_each(String::clear);
+            self.names[at] = new.into();
+            self.renamed.push(at);
+        }
+        Ok(self)
+    }
+
+    pub fn is_renamed(&self, at: usize) -> bool {
+        self.renamed.contains(&at)
+    }
+
+    /// Whether a column has this normalized name.
+    pub fn has(&self, name: &str) -> bool {
+        self.names.iter().any(|column| column == name)
     }
 
     /// The normalized column names.
@@ -53,7 +79,11 @@ impl Header {
 
     /// Whether a row repeats the header, as in concatenated files.
     pub fn is_repeated(&self, row: &Row<'_>) -> bool {
-        self.given.iter().enumerate().all(|(at, name)| row.field(at).eq_ignore_ascii_case(name))
+        let mut pairs = self.given.iter().enumerate().map(|(at, name)| [row.field(at), name]);
+        pairs.all(|pair| {
+            let [field, name] = pair.map(|text| text.trim_start_matches(['#', ' ']));
+            field.eq_ignore_ascii_case(name)
+        })
     }
 
     /// Checks that a row has no more fields than the header.
@@ -70,12 +100,14 @@ impl Header {
         }
     }
 
-    /// Returns the index of the first of `names` that is a column.
+    /// Returns the index of the first of `names` that is a column, preferring a renamed one.
     ///
     /// # Errors
     /// Fails with `duplicate-column` if that name appears twice. Duplicates among unused columns are fine.
     pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
-        let found = names.iter().find_map(|name| self.names.iter().position(|column| column == name));
+        let renamed = self.renamed.iter().copied().find(|at| names.contains(&&*self.names[*at]));
+        let found =
+            renamed.or_else(|| names.iter().find_map(|name| self.names.iter().position(|column| column == name)));
         match found.filter(|at| self.names[at + 1..].contains(&self.names[*at])) {
             Some(at) => Err(Fault::new("duplicate-column", format!("duplicate column {}", self.listed(&[at])))),
             None => Ok(found),
@@ -93,6 +125,12 @@ impl Header {
     /// Returns the error for a header that has none of `names`.
     pub fn missing(&self, names: &[&str]) -> Fault {
         let present = self.listed(&(0..self.names.len()).collect::<Vec<_>>());
+        if is_data(&self.given) {
+            return Fault::new(
+                "no-header",
+                format!("the file has no header with column names; its first row is {present}"),
+            );
+        }
         Fault::new("missing-column", format!("missing column `{}`; the header has {present}", names.join("` or `")))
     }
 }

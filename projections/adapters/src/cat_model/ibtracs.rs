@@ -1,4 +1,4 @@
-//! Parser for IBTrACS CSV files, as published by NOAA or re-exported by common tools.
+//! Parser for IBTrACS CSV files, as published by NOAA or re-exported by common tools, and for similar tables.
 //!
 //! Columns may come in any order. pandas drops the basin `NA`, xarray writes strings as `b'…'` and pads storms with
 //! empty rows, and CLIMADA and tropycal use their own column names. If several columns hold the same quantity, the
@@ -8,8 +8,10 @@
 use super::builder::{Builder, FormatReader, Time};
 use super::geo::wrapped;
 use super::header::Header;
+use super::mapping::STEP_NUMBERS;
 use super::table::{Row, fault, is_missing};
 use super::time::{iso, year};
+use super::tracks::STEP_H_MAX;
 use super::units::{AIR_PRESSURE, Column, RADIUS, TEN_MINUTES, WIND};
 use alloc::format;
 use alloc::vec::Vec;
@@ -67,12 +69,38 @@ const PCEN: [&str; 23] = [
     "mlc_pres",
 ];
 
+/// What the time column holds.
+#[derive(Clone, Copy, Debug)]
+enum Clock {
+    Date,
+    /// Hours since the previous row.
+    Hours,
+    /// The number of a time step of this many hours.
+    StepNumber(f64),
+}
+
+impl Clock {
+    /// Returns the index of the time column, and what it holds.
+    fn find(header: &Header) -> Result<(usize, Clock), Fault> {
+        const DATES: [&str; 5] = ["iso_time", "isotime", "time", "datetime", "date"];
+        let names = [&DATES[..], &STEP_NUMBERS.map(|(name, _)| name), &["dt_h", "tint", "time_step"]].concat();
+        let at = header.find(&names)?.ok_or_else(|| header.missing(&["time", "dt_h", "step_3h"]))?;
+        let name = header.names()[at].as_str();
+        let clock = match STEP_NUMBERS.iter().find(|(step, _)| *step == name) {
+            Some((_, hours)) => Clock::StepNumber(*hours),
+            None if DATES.contains(&name) => Clock::Date,
+            None => Clock::Hours,
+        };
+        Ok((at, clock))
+    }
+}
+
 #[derive(Debug)]
 struct Columns {
     header: Header,
     id: Option<usize>,
-    time: Option<usize>,
-    step: Option<usize>,
+    time: usize,
+    clock: Clock,
     lat: usize,
     lon: usize,
     basin: Option<usize>,
@@ -84,19 +112,24 @@ struct Columns {
 }
 
 /// Parses the format row by row.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Reader {
-    columns: Option<Columns>,
+    columns: Columns,
+    /// The time of the previous row.
+    previous: Option<Time>,
 }
 
 impl Columns {
     fn new(header: Header, builder: &mut Builder) -> Result<Columns, Fault> {
+        let lat = header.require(&["lat", "latitude", "cgps_lat", "usa_lat"])?;
+        let lon = header.require(&["lon", "longitude", "cgps_lon", "usa_lon"])?;
+        let (time, clock) = Clock::find(&header)?;
         let columns = Columns {
             id: header.find(&ID)?,
-            time: header.find(&["iso_time", "isotime", "time", "datetime", "date"])?,
-            step: header.find(&["tint", "time_step"])?,
-            lat: header.require(&["lat", "latitude", "cgps_lat", "usa_lat"])?,
-            lon: header.require(&["lon", "longitude", "cgps_lon", "usa_lon"])?,
+            time,
+            clock,
+            lat,
+            lon,
             basin: header.find(&["basin", "gen_basin"])?,
             season: header.find(&["season", "year"])?,
             agency: header.find(&["wmo_agency"])?,
@@ -109,8 +142,11 @@ impl Columns {
             ],
             header,
         };
-        if columns.time.is_none() && columns.step.is_none() {
-            return Err(columns.header.missing(&["iso_time", "time", "dt_h"]));
+        if columns.header.names()[time] == "time_step" {
+            let fix = "if it numbers 3-hourly steps, set `tracks_columns.step_3h=time_step`";
+            builder
+                .warnings
+                .add("unknown-unit", format!("`time_step` was read as hours since the previous row; {fix}"));
         }
         if columns.quantities[..2].iter().all(Vec::is_empty) {
             return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
@@ -186,12 +222,48 @@ fn basin_pressure(basin: &str) -> Option<f64> {
     }
 }
 
+impl Reader {
+    /// Returns a parser for the rows below this header.
+    ///
+    /// # Errors
+    /// Fails if a column is missing or duplicated.
+    pub fn new(header: Header, builder: &mut Builder) -> Result<Reader, Fault> {
+        Ok(Reader { columns: Columns::new(header, builder)?, previous: None })
+    }
+
+    /// Selects the track that a row belongs to, and returns whether it is new.
+    fn select_track(&mut self, row: &Row<'_>, time: Time, builder: &mut Builder) -> Result<bool, Fault> {
+        let step_h = self.previous.replace(time).map(|previous| match (previous, time) {
+            (Time::At(before), Time::At(now)) => (now - before) as f64 / 3600.0,
+            _ => f64::NAN,
+        });
+        let is_numbered = matches!(self.columns.clock, Clock::StepNumber(_));
+        match (self.columns.id.map(|at| plain(row.field(at))), step_h) {
+            (Some(id), _) if builder.is_current(id) && (!is_numbered || step_h > Some(0.0)) => Ok(false),
+            // Without dates, the rows of two storms that share an ID would be mixed up.
+            (Some(id), _) if is_numbered && builder.is_current(id) => {
+                let detail = "the time step does not increase; each storm needs its own ID, and its rows in order";
+                Err(fault(row.line, "not-ascending", detail))
+            }
+            (Some(id), _) if is_numbered => builder.start(row.line, id).map(|()| true),
+            // Storms are interleaved in files that are sorted by time.
+            (Some(id), _) => builder.resume(row.line, id),
+            (None, None) => builder.start_labelled(row.line, "").map(|()| true),
+            (None, Some(hours)) if hours.abs() > STEP_H_MAX => Err(self.columns.header.missing(&["track", "sid"])),
+            (None, Some(hours)) if hours > 0.0 && hours <= 24.0 => Ok(false),
+            (None, Some(_)) => {
+                let what =
+                    "assumed to continue the same storm for lack of an ID column; set `tracks_columns.track=NAME`";
+                builder.warnings.count("missing-column", ("track point", what), format_args!("on line {}", row.line));
+                Ok(false)
+            }
+        }
+    }
+}
+
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        let Some(columns) = &mut self.columns else {
-            self.columns = Some(Columns::new(Header::new(row), builder)?);
-            return Ok(());
-        };
+        let columns = &mut self.columns;
         columns.header.fits(row)?;
         // The row of units has `degrees_north` or `deg_north` here.
         if row.field(columns.lat).starts_with("deg") {
@@ -208,9 +280,13 @@ impl FormatReader for Reader {
         // Longitudes may be unwrapped across the antimeridian in either direction.
         let lat = row.optional("lat", columns.lat, -90.0, 90.0)?;
         let lon = row.optional("lon", columns.lon, -360.0, 540.0)?;
-        let time = match (columns.time, columns.step) {
-            (Some(at), _) => {
-                let text = plain(row.field(at));
+        let step = |max| {
+            let step = row.optional(columns.header.given(columns.time), columns.time, 0.0, max)?;
+            step.ok_or_else(|| fault(row.line, "bad-time", "the time step is missing"))
+        };
+        let time = match columns.clock {
+            Clock::Date => {
+                let text = plain(row.field(columns.time));
                 // Padding rows have neither a time nor a position.
                 if lat.is_none() && is_missing(text) {
                     return Ok(());
@@ -219,17 +295,14 @@ impl FormatReader for Reader {
                 let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", &detail()))?)
             }
-            (None, Some(at)) => match row.optional("tint", at, 0.0, super::tracks::STEP_H_MAX)? {
-                Some(hours) => Time::Step(hours),
-                None => return Err(fault(row.line, "bad-time", "the time step is missing")),
-            },
-            (None, None) => return Err(fault(row.line, "missing-column", "missing time column")),
+            Clock::Hours => Time::Step(step(STEP_H_MAX)?),
+            Clock::StepNumber(hours) => Time::At(libm::round(step(1e9)? * hours * 3600.0) as i64),
         };
-        let id = columns.id.map_or("1", |at| plain(row.field(at)));
-        // Storms are interleaved in files that are sorted by time.
-        if !builder.is_current(id) && builder.resume(row.line, id)? {
+        let is_new = self.select_track(row, time, builder)?;
+        let columns = &self.columns;
+        if is_new {
             let season = columns.season.and_then(|at| row.field(at).trim_end_matches(".0").parse::<u32>().ok());
-            let dated = if let Time::At(seconds) = time { year(seconds) } else { None };
+            let dated = if let (Time::At(seconds), Clock::Date) = (time, columns.clock) { year(seconds) } else { None };
             builder.starts_in(season.and_then(|season| season.try_into().ok()).or(dated));
         }
         let [vmax, pcen, penv, rmax] = [0, 1, 2, 3].map(|quantity| columns.first(quantity, row));

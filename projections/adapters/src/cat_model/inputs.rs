@@ -9,8 +9,8 @@ use super::header::Header;
 use super::spec::Format;
 use super::survey::Survey;
 use super::table::{Row, each_row};
-use super::tracks::Node;
-use super::{hurdat2, ibtracs, storm, track_csv};
+use super::tracks::{ID_BYTES, Node};
+use super::{hurdat2, ibtracs, mapping, storm, track_csv};
 use crate::faults::Faults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -129,6 +129,10 @@ fn read(
     for ((pointer, file, is_strict), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value))
     {
         match file {
+            Err(fault) if (pointer, fault.code) == ("/spec/tracks", "missing-column") => {
+                let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
+                faults.add(pointer, fault.code, fault.detail, fix);
+            }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
                 // Other perils, and what the survey finds, are caveats about the model rather than damage to a file.
@@ -149,6 +153,8 @@ fn store_tracks(
     parsed: &mut Parsed,
     store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
 ) -> Result<bool, Fault> {
+    let labels = core::mem::take(&mut builder.labels);
+    let mut ids = labels.lines().flat_map(|id| id.bytes().chain(core::iter::repeat(b' ')).take(ID_BYTES));
     let (mut tracks, mut ends, mut is_any_usable) = (builder.tracks(), Some(vec![]), false);
     let mut next_piece = || {
         let mut piece = Vec::new();
@@ -164,6 +170,9 @@ fn store_tracks(
             parsed.tracks.nodes += track.nodes.len() as u32;
             index.extend(parsed.tracks.nodes.to_le_bytes());
         }
+        if piece.is_empty() {
+            piece.extend(ids.by_ref().take(PIECE_BYTES));
+        }
         Ok((!piece.is_empty()).then_some(piece))
     };
     parsed.tracks.blob = store(&mut core::iter::from_fn(|| next_piece().transpose()))?;
@@ -175,7 +184,10 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
     let mut builder = Builder::new(files.wind, blobs.bytes(&files.tracks)?.min(bytes_max));
     let mut reader = None;
     let is_whole = each_row(blobs, &files.tracks, bytes_max, &mut |row| {
-        let (reader, is_best_track) = reader.get_or_insert_with(|| reader_for(files.tracks_format, row));
+        let Some((reader, is_best_track)) = &mut reader else {
+            reader = Some(reader_for(files, row, &mut builder)?);
+            return Ok(());
+        };
         match reader.row(row, &mut builder) {
             Err(fault) if *is_best_track && ROW_FAULTS.contains(&fault.code) => {
                 builder.warnings.count(fault.code, ("malformed row", "skipped"), format_args!("on {}", fault.detail));
@@ -190,28 +202,51 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
     Ok((builder, is_whole))
 }
 
-/// Returns the parser for a file with this first row, and whether it skips malformed rows.
-fn reader_for(format: Format, first: &Row<'_>) -> (Box<dyn FormatReader>, bool) {
-    match format {
-        Format::Auto => reader_for(detected(first), first),
-        Format::Csv => (Box::new(track_csv::Reader::default()), false),
-        Format::Hurdat2 => (Box::new(hurdat2::Reader::default()), true),
-        Format::Ibtracs => (Box::new(ibtracs::Reader::default()), true),
-        Format::Storm => (Box::new(storm::Reader::default()), false),
-    }
+/// Reads the first row. Returns the parser for the others, and whether it skips malformed rows.
+fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(Box<dyn FormatReader>, bool), Fault> {
+    let header = mapping::apply(&files.tracks_columns, Header::new(first))?;
+    let format = match files.tracks_format {
+        _ if !files.tracks_columns.is_empty() => table_format(&header),
+        Format::Auto => detected(first, &header),
+        format => format,
+    };
+    let mut reader: Box<dyn FormatReader> = match format {
+        Format::Csv => return Ok((Box::new(track_csv::Reader::new(header, builder)?), false)),
+        Format::Auto | Format::Ibtracs => return Ok((Box::new(ibtracs::Reader::new(header, builder)?), true)),
+        Format::Hurdat2 => Box::new(hurdat2::Reader::default()),
+        Format::Storm => Box::new(storm::Reader::default()),
+    };
+    reader.row(first, builder).map_err(|fault| match files.tracks_format {
+        Format::Auto => {
+            let name = if format == Format::Storm { "STORM" } else { "HURDAT2" };
+            Fault::new(
+                fault.code,
+                format!("{} (assuming the {name} layout, which the first row resembles)", fault.detail),
+            )
+        }
+        _ => fault,
+    })?;
+    Ok((reader, format == Format::Hurdat2))
 }
 
-fn detected(first: &Row<'_>) -> Format {
-    let header = Header::new(first);
-    let has = |name: &str| header.names().iter().any(|column| column == name);
+fn detected(first: &Row<'_>, header: &Header) -> Format {
     let is_number = |at: usize| first.field(at).parse::<f64>().is_ok();
-    if (storm::INDEXES_MAX..storm::FIELDS_MIN).all(is_number) || storm::NUMBER.into_iter().any(has) {
+    let is_storm = (storm::INDEXES_MAX..storm::FIELDS_MIN).all(|at| is_number(at) || storm::is_date(first.field(at)));
+    if is_storm || storm::NUMBER.iter().any(|name| header.has(name)) {
         Format::Storm
-    } else if !is_number(0) && !is_number(1) && is_number(2) {
+    } else if !is_number(0) && !is_number(1) && is_number(2) && !is_number(3) {
         Format::Hurdat2
-    } else if has("dt_h") {
+    } else if header.has("dt_h") {
         Format::Csv
     } else {
         Format::Ibtracs
     }
+}
+
+/// Returns the format of a table with renamed columns. It is the native one only if that has a use for all of them.
+fn table_format(header: &Header) -> Format {
+    let is_foreign = |name: &str| matches!(name, "storm_id" | "time" | "basin") || name.starts_with("step_");
+    let has_foreign = header.names().iter().enumerate().any(|(at, name)| header.is_renamed(at) && is_foreign(name));
+    let is_native = ["track", "node", "dt_h"].iter().all(|name| header.has(name)) && !has_foreign;
+    if is_native { Format::Csv } else { Format::Ibtracs }
 }

@@ -7,7 +7,7 @@ use super::formats::{EVENT_BYTES, ExposureBlob, Parsed, Stage, TrackBlob, YEAR_B
 use super::inputs::HUB_BYTES_MAX;
 use super::spec::Spec;
 use super::terms::Step;
-use super::tracks::TRACKS_MAX;
+use super::tracks::{ID_BYTES, TRACKS_MAX};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 
 const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split the tracks across several jobs" };
@@ -34,7 +34,9 @@ fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
     // Each location may be a repeat, whose line goes into a list that grows by doubling.
     let locations = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
     let steps = size_of::<Step>() as u64 * u64::from(exposure.steps);
-    let tracks = RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
+    // The IDs are one string that grows by doubling. Decoding Latin-1 may double their size.
+    let ids = 3 * (2 * file_bytes[0]).min((ID_BYTES as u64 + 1) * u64::from(tracks.count));
+    let tracks = ids + RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
     TABLES_BYTES + tracks.max(locations + steps)
 }
 

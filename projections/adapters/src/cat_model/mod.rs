@@ -18,6 +18,7 @@ mod header;
 mod hurdat2;
 mod ibtracs;
 pub mod inputs;
+mod mapping;
 mod memory;
 mod perils;
 mod plan;

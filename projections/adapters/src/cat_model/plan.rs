@@ -244,7 +244,7 @@ impl Stage {
     pub fn payload(&self, spec: &Spec, shard: ShardIndex) -> Payload {
         let (first, count) = self.range(shard).expect("shard index in range");
         match self.whole() {
-            Stage::Parse { files, .. } => Payload::Parse(*files),
+            Stage::Parse { files, .. } => Payload::Parse(files.clone()),
             Stage::Events(stage) => Payload::Events {
                 hazard: Hazard {
                     wind: spec.wind,

@@ -107,7 +107,7 @@ impl Document for CatModelResult {
             required(
                 "elt",
                 File::describe(),
-                "Event loss table (ELT) as CSV, with each event's annual `rate`, gross `loss` and `ground_up_loss`.",
+                "Event loss table (ELT) as CSV, with each event's `storm_id`, annual `rate`, gross `loss` and `ground_up_loss`.",
             ),
         ];
         fields.extend(losses.clone());

@@ -2,6 +2,7 @@
 
 use super::fields::describe;
 use super::formats::Perturb;
+use super::mapping::{self, Mapping};
 use super::rates::Rates;
 use super::vulnerability::Vulnerability;
 use crate::canonical::{canonical, without_minus_zero};
@@ -63,6 +64,7 @@ impl Wind {
 pub struct Spec {
     pub tracks: Digest,
     pub tracks_format: Format,
+    pub tracks_columns: Mapping,
     pub exposure: Digest,
     /// Number of perturbed members per track.
     pub members: u32,
@@ -126,6 +128,11 @@ impl Spec {
             let detail = "the event set is empty because `members` is 0 and `include_original` is false";
             let fix = "set `members=1` or more, or `include_original=true`";
             faults.add("/spec/members", "out-of-range", detail, fix);
+        }
+        mapping::check(&spec.tracks_columns, faults);
+        if !spec.tracks_columns.is_empty() && matches!(spec.tracks_format, Format::Hurdat2 | Format::Storm) {
+            let detail = "the columns of HURDAT2 and STORM files are fixed";
+            faults.add("/spec/tracks_columns", "conflict", detail, "remove `tracks_columns` or `tracks_format`");
         }
         spec.perturb = spec.perturb.filter(|_| spec.members > 0);
         check_vulnerability(&spec.vulnerability, faults);

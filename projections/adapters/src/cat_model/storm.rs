@@ -2,7 +2,8 @@
 //!
 //! The columns are year, month, storm number, time step, basin, latitude, longitude, pressure in hPa, 10-minute wind in
 //! m/s and radius of maximum wind in km; further ones are ignored. A time step is three hours. Index
-//! columns may come first, and the header may be the numbers of the columns, as pandas writes them.
+//! columns may come first, and the header may be the numbers of the columns, as pandas writes them. A date may follow
+//! the month, and is ignored.
 //!
 //! Every published file counts its years from 0. In concatenated files, those of one basin add up their years, and
 //! different basins cover the same years. The storms may be in any order; see [`Reader::file_count`].
@@ -39,7 +40,8 @@ const NAMES: [&[&str]; FIELDS_MIN] = [
     &["rmw", "rmax", "radius"],
 ];
 const STEP_S: i64 = 3 * 3600;
-/// Environmental pressure in hPa by basin: EP, NA, NI, SI, SP and WP.
+const BASINS: [&str; 6] = ["EP", "NA", "NI", "SI", "SP", "WP"];
+/// Environmental pressure in hPa by basin.
 const PENV: [f64; 6] = [1010.0, 1010.0, 1005.0, 1005.0, 1004.0, 1005.0];
 const YEAR_MAX: f64 = 1e6;
 
@@ -65,6 +67,17 @@ pub struct Reader {
     starts: Vec<Start>,
 }
 
+/// Whether a field looks like `2001-09-01 03:00` or `2001090103`. A synthetic date need not be in any calendar.
+pub fn is_date(text: &str) -> bool {
+    let is_compact = text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_compact || (text.starts_with(|c: char| c.is_ascii_digit()) && text.matches(['-', '/']).count() >= 2)
+}
+
+/// Returns by how many columns the fields after the month are shifted: the indexes, and the date if there is one.
+fn shift(row: &Row<'_>, indexes: usize) -> usize {
+    indexes + usize::from(is_date(row.field(indexes + 2)))
+}
+
 /// Returns the number of index columns if the row is a header, or `None` if it holds data.
 fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     let is_numbered = |first: &usize| (0..FIELDS_MIN).all(|at| row.field(first + at).parse() == Ok(at));
@@ -74,10 +87,12 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     let header = Header::new(row);
     let indexes = header.names().iter().take(INDEXES_MAX + 1).position(|name| name.contains("year")).unwrap_or(0);
     let names = &header.names()[indexes..];
-    let has = |at: usize| names.get(at).is_some_and(|name| NAMES[at].iter().any(|word| name.contains(word)));
+    let has_date = names.get(2).is_some_and(|name| name.contains("date") || name.contains("time"));
+    let column = |at: usize| at + usize::from(has_date && at >= 2);
+    let has = |at: usize| names.get(column(at)).is_some_and(|name| NAMES[at].iter().any(|word| name.contains(word)));
     match (0..FIELDS_MIN).find(|at| !has(*at)) {
         Some(at) => {
-            let detail = format!("column {} of a STORM file must be `{}`", indexes + at + 1, NAMES[at][0]);
+            let detail = format!("column {} of a STORM file must be `{}`", indexes + column(at) + 1, NAMES[at][0]);
             Err(Fault::new("missing-column", detail))
         }
         None => Ok(Some(indexes)),
@@ -87,7 +102,7 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
 /// Returns the number of index columns in a row of data. The pressure shows it, since no column before it is as large.
 fn data_indexes(row: &Row<'_>) -> usize {
     let is_pressure = |at| matches!(row.optional("pressure", at, PRESSURE.0, PRESSURE.1), Ok(Some(_)));
-    (0..=INDEXES_MAX).find(|indexes| is_pressure(indexes + 7)).unwrap_or(0)
+    (0..=INDEXES_MAX).find(|indexes| is_pressure(shift(row, *indexes) + 7)).unwrap_or(0)
 }
 
 impl Reader {
@@ -122,18 +137,23 @@ impl FormatReader for Reader {
             self.indexes = Some(indexes);
             return Ok(());
         }
-        let first = *self.indexes.get_or_insert_with(|| data_indexes(row));
+        let indexes = *self.indexes.get_or_insert_with(|| data_indexes(row));
+        let first = shift(row, indexes);
         if row.len() < first + FIELDS_MIN {
             let detail = format!("expected at least {} fields, found {}", first + FIELDS_MIN, row.len());
             return Err(fault(row.line, "bad-line", &detail));
         }
-        let integer = |name, at: usize, max| {
-            row.within(name, row.number(name, row.field(first + at))?, 0.0, max).map(|n| n as i32)
-        };
-        let (year, basin) = (integer("year", 0, YEAR_MAX)?, integer("basin", 4, 5.0)?);
-        let (id, step) = ([basin, year, integer("storm number", 2, 1e9)?], integer("time step", 3, 1e9)?);
+        let integer =
+            |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);
+        if first > indexes {
+            // Otherwise an index and a year could pass for a year and a month.
+            integer("month", indexes + 1, 12.0)?;
+        }
+        let (year, basin) = (integer("year", indexes, YEAR_MAX)?, integer("basin", first + 4, 5.0)?);
+        let (id, step) =
+            ([basin, year, integer("storm number", first + 2, 1e9)?], integer("time step", first + 3, 1e9)?);
         if self.previous.replace((id, step)).is_none_or(|previous| previous.0 != id || previous.1 >= step) {
-            builder.start_unnamed(row.line)?;
+            builder.start_labelled(row.line, &format!("{}_{year}_{}", BASINS[basin as usize], id[2]))?;
             builder.starts_in(Some(year));
             let (previous_year, restarts) = &mut self.basins[basin as usize];
             *restarts += u32::from(year < *previous_year);

@@ -1,8 +1,8 @@
 //! A streaming CSV parser that accepts what spreadsheets and data tools write. Never panics on malformed input.
 //!
 //! Quoting follows RFC 4180. The delimiter is whichever of comma, semicolon, tab and pipe is most frequent in the first
-//! line. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and `#` comments are skipped,
-//! except that a comment directly above a numeric first row is the header, as written by `numpy.savetxt`.
+//! line, or else any run of spaces. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and `#`
+//! comments are skipped, except that one directly above a numeric first row is the header, as from `numpy.savetxt`.
 
 use super::decode::Decoder;
 use alloc::borrow::Cow;
@@ -174,19 +174,31 @@ impl Rows {
         if fields.iter().all(|field| field.is_empty()) {
             return Ok(());
         }
-        if let Some(first) = fields[0].strip_prefix('#').filter(|_| fields.len() != self.columns) {
+        let is_spaced = self.separator == b' ';
+        if is_spaced {
+            fields.retain(|field| !field.is_empty());
+        }
+        let is_comment = fields.len() != self.columns || (is_spaced && fields[0] == "#");
+        if let Some(first) = fields[0].strip_prefix('#').filter(|_| is_comment) {
             if self.columns == 0 {
                 self.comment =
                     core::iter::once(first.trim()).chain(fields[1..].iter().copied()).map(String::from).collect();
+                self.comment.retain(|name| !is_spaced || !name.is_empty());
             }
             return Ok(());
         }
         let row = |fields| Row { line, fields, separator: self.separator, decimal_mark: &self.decimal_mark };
         if self.columns == 0 {
             self.columns = fields.len();
-            if self.comment.len() == fields.len() && fields[0].parse::<f64>().is_ok() {
+            if self.comment.len() == fields.len() && (fields[0].parse::<f64>().is_ok() || is_data(&fields)) {
                 on_row(&row(self.comment.iter().map(String::as_str).collect()))?;
             }
+        }
+        // An empty field, or a space within one, would shift the others into the wrong columns.
+        if is_spaced && fields.len() != self.columns {
+            let (found, expected) = (fields.len(), self.columns);
+            let detail = format!("found {found} fields delimited by spaces, but the first row has {expected}");
+            return Err(fault(line, "bad-line", &detail));
         }
         on_row(&row(fields))
     }
@@ -213,7 +225,13 @@ fn separator(text: &[u8]) -> (u8, usize) {
     let count = |separator: u8| outside_quotes.clone().flatten().filter(|byte| **byte == separator).count();
     // Ties go to the earlier entry in `SEPARATORS`.
     let max = SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator));
-    (max.unwrap_or(b','), 0)
+    let fallback = if count(b' ') > 0 { b' ' } else { b',' };
+    (max.filter(|separator| count(*separator) > 0).unwrap_or(fallback), 0)
+}
+
+/// Whether most fields of a row are numbers, so that it cannot be a header.
+pub fn is_data(fields: &[impl AsRef<str>]) -> bool {
+    2 * fields.iter().filter(|field| field.as_ref().parse::<f64>().is_ok()).count() > fields.len()
 }
 
 /// Whether a field denotes a missing value.
@@ -341,6 +359,7 @@ mod tests {
         let expected = fields(b"lat,lon\n1,2\n");
         for text in [
             "lat;lon\n1;2\n",
+            "# lat lon\n  1   2 \n# end\n",
             "lat\tlon\r1\t2\r",
             "sep=|\r\nlat|lon\r\n1|2",
             "#a,b,c\n\"lat\";\"lon\"\n1;2",

@@ -24,9 +24,9 @@ struct Columns {
 }
 
 /// Parses the format row by row.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Reader {
-    columns: Option<Columns>,
+    columns: Columns,
     node: u64,
 }
 
@@ -55,12 +55,19 @@ impl Columns {
     }
 }
 
+impl Reader {
+    /// Returns a parser for the rows below this header.
+    ///
+    /// # Errors
+    /// Fails if a column is missing or duplicated.
+    pub fn new(header: Header, builder: &mut Builder) -> Result<Reader, Fault> {
+        Ok(Reader { columns: Columns::new(header, builder)?, node: 0 })
+    }
+}
+
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        let Some(Columns { header, needed, others, year }) = &self.columns else {
-            self.columns = Some(Columns::new(Header::new(row), builder)?);
-            return Ok(());
-        };
+        let Columns { header, needed, others, year } = &self.columns;
         if header.is_repeated(row) {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 //!
 //! The blob holds the nodes of all tracks, followed by each track's exclusive end index as a little-endian `u32`. A node
 //! is seven little-endian `i32`: its time step in seconds, then its other fields in millionths. Numbers with up to six
-//! decimals therefore decode to exactly what was written.
+//! decimals therefore decode to exactly what was written. The blob ends with each track's storm ID.
 
 use super::geo::wrapped;
 
@@ -14,6 +14,8 @@ pub const NODES_MAX: usize = 1 << 24;
 pub const TRACK_NODES_MAX: usize = 1 << 14;
 /// Size of an encoded node.
 pub const NODE_BYTES: usize = 28;
+/// Size of an encoded storm ID, which is UTF-8 padded with spaces.
+pub const ID_BYTES: usize = 64;
 /// Valid pressure range, in hPa.
 pub const PRESSURE: (f64, f64) = (800.0, 1100.0);
 /// Maximum valid wind speed, in knots.

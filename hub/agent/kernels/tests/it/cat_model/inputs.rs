@@ -136,10 +136,10 @@ fn all_track_formats_produce_the_same_result() {
     for (i, (date, time, lat, lon, wind, pressure)) in nodes.into_iter().enumerate() {
         let (west, hour) = (-lon, &time[..2]);
         let iso = format!("{}-{}-{} {hour}:00:00", &date[..4], &date[4..6], &date[6..]);
-        csv += &format!("x,{i},6,{lat},{lon},{wind},{pressure},1010,0\n");
+        csv += &format!("AL041992,{i},6,{lat},{lon},{wind},{pressure},1010,0\n");
         hurdat2 += &format!("{date}, {time},  , HU, {lat:.1}N,  {west:.1}W, {wind:3}, {pressure:4}, -999, -999,\r\n");
-        demo += &format!("{lat},{lon},NA,1992230N11325,{date}{hour}.0,{pressure}.0,1010,0,6.0,{wind}.0\n");
-        basin += &format!("1992230N11325,NA,{iso},{lat},{lon},,,{wind},{pressure}, \n");
+        demo += &format!("{lat},{lon},NA,AL041992,{date}{hour}.0,{pressure}.0,1010,0,6.0,{wind}.0\n");
+        basin += &format!("AL041992,NA,{iso},{lat},{lon},,,{wind},{pressure}, \n");
     }
     let automatic = |spec: &mut Value| spec["dt_h"] = Value::Null;
     let expected = run(&csv, EXPOSURE, automatic).1;

@@ -1,5 +1,6 @@
 //! Catastrophe models: conformance, and comparison with Python and CLIMADA.
 
+mod catalogues;
 mod checks;
 mod faults;
 mod golden;
@@ -54,11 +55,16 @@ impl Job {
         serde_json::from_slice(&document).expect("a document is JSON")
     }
 
-    /// Parses the ELT that a result document refers to.
-    fn rows(&self, document: &Value) -> Vec<elt::Row> {
+    /// Returns the ELT that a result document refers to.
+    fn elt(&self, document: &Value) -> String {
         let digest: Digest = document["elt"]["digest"].as_str().expect("a digest").parse().expect("a digest");
         let csv = String::from_utf8(self.blobs.get(&digest).expect("the table is stored")).expect("CSV is UTF-8");
         assert_eq!(document["elt"]["bytes"], csv.len());
+        csv
+    }
+
+    fn rows(&self, document: &Value) -> Vec<elt::Row> {
+        let csv = self.elt(document);
         let mut lines = csv.lines();
         assert_eq!(lines.next(), Some(elt::HEADER.trim_end()));
         lines.map(row).collect()

@@ -28,6 +28,13 @@ fn document_and_warnings(job: &Job) -> (Value, Vec<String>) {
     (document, serde_json::from_value(warnings).expect("a list of strings"))
 }
 
+/// Like [`document_and_warnings`], but ignores the storm IDs.
+fn without_ids(job: &Job) -> (Value, Vec<String>) {
+    let (mut document, warnings) = document_and_warnings(job);
+    document["elt"] = json!(format!("{:?}", job.rows(&document)));
+    (document, warnings)
+}
+
 /// Rewrites each row of a CSV table.
 fn rewritten(table: &str, row: impl Fn(Vec<&str>) -> String) -> String {
     table.lines().map(|line| row(line.split(',').collect())).collect()
@@ -35,7 +42,7 @@ fn rewritten(table: &str, row: impl Fn(Vec<&str>) -> String) -> String {
 
 #[test]
 fn separators_and_line_endings_do_not_change_a_result() {
-    let expected = document_and_warnings(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0;
+    let expected = without_ids(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0;
     let quoted = |fields: Vec<&str>| format!("\"{}\",\"a \"\"b\"\", c\nd\"\r\n", fields.join("\",\""));
     let german = |fields: Vec<&str>| format!(" {} ;;\n", fields.join(" ; ").replace('.', ","));
     let reversed = |mut fields: Vec<&str>| {
@@ -54,7 +61,7 @@ fn separators_and_line_endings_do_not_change_a_result() {
         ("UTF-16", &|table| format!("\u{feff}{table}").encode_utf16().flat_map(u16::to_le_bytes).collect()),
     ];
     for (what, form) in forms {
-        assert_eq!(document_and_warnings(&job("auto", &form(TRACKS), &form(EXPOSURE))).0, expected, "{what}");
+        assert_eq!(without_ids(&job("auto", &form(TRACKS), &form(EXPOSURE))).0, expected, "{what}");
     }
 }
 
@@ -92,7 +99,7 @@ fn ibtracs_exports_from_common_tools_are_accepted() {
         }
     };
     let original = noaa(&format!("{HEADER}\n{UNITS}"), main("NA"));
-    let expected = document_and_warnings(&job("ibtracs", original.as_bytes(), GULF));
+    let expected = without_ids(&job("ibtracs", original.as_bytes(), GULF));
     assert!(expected.0["aal"]["value"].as_f64() > Some(0.0));
     let mut backwards: Vec<String> = noaa(HEADER, main("NA")).lines().map(String::from).collect();
     backwards[1..].reverse();
@@ -128,7 +135,7 @@ fn ibtracs_exports_from_common_tools_are_accepted() {
         ),
         ("reverse chronological order", backwards.join("\n")),
     ] {
-        assert_eq!(document_and_warnings(&job("ibtracs", text.as_bytes(), GULF)), expected, "{what}");
+        assert_eq!(without_ids(&job("ibtracs", text.as_bytes(), GULF)), expected, "{what}");
     }
 }
 

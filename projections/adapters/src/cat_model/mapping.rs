@@ -1,0 +1,68 @@
+//! The `tracks_columns` field, which says what the columns of a track table hold.
+
+use super::header::{Header, normalized};
+use super::units::{AIR_PRESSURE, RADIUS, WIND};
+use crate::faults::{Faults, excerpt};
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use forge_projections::adapter::Fault;
+
+/// For each of our names, the name of the column in the file.
+pub type Mapping = BTreeMap<String, String>;
+
+/// Columns that number the time steps of a storm, and the hours per step.
+pub const STEP_NUMBERS: [(&str, f64); 3] = [("step_1h", 1.0), ("step_3h", 3.0), ("step_6h", 6.0)];
+const NAME_BYTES_MAX: usize = 255;
+/// Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS) Dataset", Scientific Data 11 (2024) 424.
+const IRIS: [(&str, &str); 5] =
+    [("track", "tcid"), ("step_3h", "timestep"), ("vmax_ms", "vmax"), ("pcen_mb", "pmin"), ("rmax_km", "rmw")];
+
+/// Returns what a column of this name holds, whatever its unit, or `None` if the name is not one of ours.
+fn role(name: &str) -> Option<&str> {
+    match name {
+        "track" | "storm_id" => Some("track"),
+        "node" | "year" | "basin" | "lat" | "lon" | "time" => Some(name),
+        _ if name == "dt_h" || STEP_NUMBERS.iter().any(|(step, _)| *step == name) => Some("time"),
+        _ => [(&WIND, "vmax"), (&AIR_PRESSURE, "pcen"), (&AIR_PRESSURE, "penv"), (&RADIUS, "rmax")]
+            .into_iter()
+            .find_map(|(quantity, base)| quantity.column(0, name, base).map(|_| base)),
+    }
+}
+
+/// Checks a mapping without its file.
+pub fn check(mapping: &Mapping, faults: &mut Faults) {
+    const POINTER: &str = "/spec/tracks_columns";
+    for (at, (ours, theirs)) in mapping.iter().enumerate() {
+        let clashes =
+            |(name, column): &(&String, &String)| role(name) == role(ours) || normalized(column) == normalized(theirs);
+        if role(ours).is_none() {
+            let detail = format!(
+                "unknown key `{}`; expected track, node, time, dt_h, step_1h, step_3h, step_6h, year, basin, lat, lon, \
+                 or vmax, pcen, penv or rmax with a unit",
+                excerpt(ours)
+            );
+            let fix = "give the file's column name as the value, as in `tracks_columns.vmax_ms=Wind`";
+            faults.add(POINTER, "unknown-field", detail, fix);
+        } else if theirs.len() > NAME_BYTES_MAX {
+            let detail = format!("the column name for `{ours}` exceeds {NAME_BYTES_MAX} bytes");
+            faults.add(POINTER, "out-of-range", detail, "rename the column in the file");
+        } else if let Some((other, _)) = mapping.iter().take(at).find(clashes) {
+            let detail = format!("`{}` and `{ours}` refer to the same quantity or column", excerpt(other));
+            faults.add(POINTER, "conflict", detail, "remove one of them");
+        }
+    }
+}
+
+/// Renames the columns of a header. In an IRIS file, those that `mapping` leaves out have defaults.
+///
+/// # Errors
+/// See [`Header::renamed`].
+pub fn apply(mapping: &Mapping, header: Header) -> Result<Header, Fault> {
+    let is_iris = IRIS.iter().all(|(_, theirs)| header.has(theirs));
+    let is_default = |(ours, theirs): &(&str, &str)| {
+        is_iris && mapping.iter().all(|(name, column)| role(name) != role(ours) && normalized(column) != *theirs)
+    };
+    let given = mapping.iter().map(|(ours, theirs)| (ours.as_str(), theirs.as_str()));
+    header.renamed(given.chain(IRIS.into_iter().filter(is_default)))
+}
