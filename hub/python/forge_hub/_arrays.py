@@ -6,8 +6,9 @@ These libraries are optional, so they are imported only once a caller has passed
 from __future__ import annotations
 
 import io
+import re
 import sys
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 from ._blobs import Buffer
@@ -27,6 +28,8 @@ def npy(value: Any, field: str) -> list[Buffer]:
     """Return the parts of a `.npy` file. A contiguous array is not copied, and masked values become NaN."""
     import numpy
 
+    if isinstance(value, Mapping):
+        value = list(value.values())
     if isinstance(value, numpy.ma.MaskedArray):
         value = numpy.where(numpy.ma.getmaskarray(value), numpy.nan, value.data)
     array = numpy.asarray(value, order="C")
@@ -41,21 +44,37 @@ def npy(value: Any, field: str) -> list[Buffer]:
     return [header.getvalue(), array.reshape(-1).view(numpy.uint8).data]
 
 
+def normalized(name: Hashable) -> str:
+    """Return a column's name as the hub compares it."""
+    return "_".join(re.findall(r"[^\W_]+", str(name))).lower()
+
+
+def flat(frame: Any) -> Any:
+    """Return a DataFrame with the named levels of its index as columns, unless it has such columns already."""
+    levels = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    return frame.reset_index(levels) if levels else frame
+
+
 def csv(frame: Any) -> list[Buffer]:
-    """Return a DataFrame as a CSV file, with its index if that has a name."""
-    return [frame.to_csv(index=any(name is not None for name in frame.index.names)).encode()]
+    """Return a DataFrame as a CSV file, with the levels of its index that have a name."""
+    return [flat(frame).to_csv(index=False).encode()]
+
+
+def require_dim(field: Any, dim: Hashable) -> None:
+    """Raise `InvalidRequestError` unless a DataArray has the dimension of the samples."""
+    if dim not in field.dims:
+        detail = f"the data has no dimension `{dim}`; its dimensions are {', '.join(map(str, field.dims))}"
+        raise InvalidRequestError(detail, "invalid-request", ["name the dimension of the samples with `dim=`"])
 
 
 def netcdf(field: Any, dim: Hashable) -> list[Buffer]:
-    """Return a DataArray as a NetCDF file whose first dimension, `time`, is `dim`.
+    """Return a DataArray as a NetCDF file with the variable `field`, whose first dimension, `time`, is `dim`.
 
     The file is built from the values, because the encoding that they were read with could round them again.
     """
     import xarray
 
-    if dim not in field.dims:
-        detail = f"the data has no dimension `{dim}`; its dimensions are {', '.join(map(str, field.dims))}"
-        raise InvalidRequestError(detail, "invalid-request", ["name the dimension of the samples with `dim=`"])
+    require_dim(field, dim)
     if field.dtype.kind not in "fiub":
         raise InvalidRequestError(f"the data must be real numbers, but has dtype {field.dtype}", "invalid-request")
     field = field.transpose(dim, ...)
@@ -79,8 +98,10 @@ def netcdf(field: Any, dim: Hashable) -> list[Buffer]:
     return [dataset.to_netcdf(engine="scipy", format="NETCDF3_64BIT", unlimited_dims=["time"])]
 
 
-def eof_labels(field: Any, dim: Hashable, samples: bool) -> Callable[[Any], Any]:
-    """Return a function that gives the hub's Dataset the grid of a DataArray, and with `samples` its `dim` too."""
+def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
+    """Return a function that gives the hub's Dataset the grid of the first DataArray, and the labels of `dim`."""
+    field, samples = members[0], len(members) == 1
+    indexes: list[Any] = [getattr(member, "indexes", {}).get(dim) for member in members]
     grid = {name: size for name, size in field.sizes.items() if name != dim}
     coordinates = {
         name: coordinate.variable.copy()
@@ -99,37 +120,25 @@ def eof_labels(field: Any, dim: Hashable, samples: bool) -> Callable[[Any], Any]
             pc=((dim, "mode"), pc.values, pc.attrs) if samples else pc,
             weight=(tuple(grid), weight.values.reshape(*grid.values()), weight.attrs),
         )
+        if not samples and "time" not in pc.coords and all(each is not None for each in indexes):
+            labelled = labelled.assign_coords({dim: (pc.dims[0], indexes[0].append(indexes[1:]).to_numpy())})
         return labelled.assign_coords(coordinates)
 
     return label
 
 
-def product_labels(a: Any, b: Any) -> Callable[[Any], Any]:
-    """Return a function that labels ``a @ b``, if both are pandas objects or both are DataArrays.
+def eof_frames(points: Any, samples: Sequence[Any]) -> Callable[[Any], Any]:
+    """Return a function that labels the EOFs with the columns of DataFrames, and the PCs with their indexes."""
+    import pandas
 
-    Raises `InvalidRequestError` if the labels along the contracted axis differ: the product is by position.
-    """
-    if is_a(a, "pandas", "DataFrame") and is_a(b, "pandas", "DataFrame", "Series"):
-        if not a.columns.equals(b.index):
-            raise _misaligned("the columns of `a` differ from the index of `b`", "b.loc[a.columns]")
-        pandas, index = sys.modules["pandas"], a.index
-        if b.ndim == 1:
-            return lambda product: pandas.Series(product, index)
-        columns = b.columns
-        return lambda product: pandas.DataFrame(product, index, columns)
-    if is_a(a, "xarray", "DataArray") and is_a(b, "xarray", "DataArray"):
-        shared = (*a.dims[:-2], a.dims[-1])
-        dims = (*a.dims[:-1], *b.dims[len(shared) :])
-        if b.dims[: len(shared)] != shared or len(set(dims)) < len(dims):
-            raise _misaligned(f"cannot multiply the dimensions {a.dims} by {b.dims}", "transpose() or rename()")
-        for name in shared:
-            if name in a.indexes and name in b.indexes and not a.indexes[name].equals(b.indexes[name]):
-                raise _misaligned(f"the coordinate `{name}` differs between `a` and `b`", "xarray.align(a, b)")
-        both = (*b.coords.items(), *a.coords.items())
-        coordinates = {name: each.variable for name, each in both if set(each.dims) <= set(dims)}
-        return lambda product: sys.modules["xarray"].DataArray(product, coordinates, dims)
-    return lambda product: product
+    index = None if any(each is None for each in samples) else samples[0].append(list(samples[1:]))
 
+    def label(result: Any) -> Any:
+        if not isinstance(result, dict):
+            named = {result["eof"].dims[1]: points, result["pc"].dims[0]: index}
+            return result.assign_coords({dim: each.to_numpy() for dim, each in named.items() if each is not None})
+        modes = pandas.RangeIndex(1, len(result["eigenvalue"]) + 1, name="mode")
+        axes = {"eof": (modes, points), "pc": (index, modes)}
+        return result | {name: pandas.DataFrame(result[name], *axes[name]) for name in axes.keys() & result.keys()}
 
-def _misaligned(detail: str, remedy: str) -> InvalidRequestError:
-    return InvalidRequestError(detail, "invalid-request", [f"use {remedy}, or pass NumPy arrays"])
+    return label

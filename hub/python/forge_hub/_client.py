@@ -290,6 +290,7 @@ class Client:
         **fields
             The model's parameters; `samples`, `seed`, `antithetic`, `quantiles`, `hist` (bin edges) and the other
             fields that ``forge submit monte_carlo --help`` lists; and `JobOptions`. Lists may be NumPy arrays.
+            pandas objects, DataArrays and dicts are aligned by their labels.
 
         Examples
         --------
@@ -298,7 +299,7 @@ class Client:
         return _kinds.monte_carlo(self._transport, model, fields)
 
     def matmul(self, a: Any, b: Any, **options: Unpack[JobOptions]) -> Job[Any]:
-        """Start the product ``a @ b``. The result is a NumPy array, or keeps the labels if both operands have some.
+        """Start the product ``a @ b``. Labelled operands are aligned, and the result keeps their labels.
 
         Parameters
         ----------
@@ -313,17 +314,17 @@ class Client:
         """Start an empirical orthogonal function (EOF) analysis.
 
         The result is an xarray Dataset on the input's coordinates, with ``eof``, ``pc``, ``eigenvalue``,
-        ``variance_fraction``, ``north_error`` and ``weight``. For NumPy input, it is a dict of the first five.
+        ``variance_fraction``, ``north_error`` and ``weight``. For NumPy or pandas, it is a dict of the first five.
         `Job.save` downloads all output files, including any reconstruction.
 
         Parameters
         ----------
-        data : DataArray, ndarray, path, or an iterable of them
+        data : DataArray, DataFrame, ndarray, path, or an iterable of them
             The field, or its consecutive parts or ensemble members. An array's first axis is time.
         dim : str
             The dimension of a DataArray's samples.
         **fields
-            `modes`, `deseasonalize`, `weights`, `lat` and the other fields that ``forge submit climate_pca --help``
+            `modes`, `deseasonalize`, `detrend`, `area` and the other fields that ``forge submit climate_pca --help``
             lists, and `JobOptions`.
 
         Examples
@@ -338,7 +339,7 @@ class Client:
         Parameters
         ----------
         tracks : DataFrame or path
-            Storm tracks, as IBTrACS, HURDAT2, STORM or a plain table.
+            Storm tracks, as IBTrACS, HURDAT2, STORM, IRIS or a plain table, whose columns `tracks_columns` can name.
         exposure : DataFrame or path
             OED locations, or the columns ``lat``, ``lon`` and ``value``.
         **fields
@@ -373,7 +374,8 @@ class Client:
         --------
         >>> hub.submit_job("blas", op="cholesky", A=covariance).result()
         """
-        return self._attach(_kinds.submit(self._transport, kind, fields))
+        status, label = _kinds.submit(self._transport, kind, fields)
+        return _kinds.BuiltinJob(self._transport, status, label) if label else self._attach(status)
 
     # Existing jobs
 

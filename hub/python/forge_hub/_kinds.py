@@ -1,4 +1,4 @@
-"""Submits jobs of the built-in kinds. The hub validates their fields; this module only uploads those that are files."""
+"""Submits jobs of the built-in kinds. The hub validates their fields; this module aligns and uploads arrays."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import difflib
 import os
 import re
 import warnings
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from . import _arrays, _blobs, _options, _results
+from . import _alignment, _arrays, _blobs, _labels, _options, _results
+from ._alignment import Label
 from ._job import Job
 from ._transport import Transport
 from .errors import ForgeWarning, InvalidRequestError
@@ -24,7 +25,7 @@ MEMBERS_MAX = 512
 _FILE_FIELDS = {
     "monte_carlo": ("covariance", "column"),
     "blas": ("A", "B", "C"),
-    "climate_pca": ("manifest", "lat"),
+    "climate_pca": ("manifest", "lat", "area"),
     "cat_model": ("tracks", "exposure", "rates"),
     "ffmpeg": ("input",),
 }
@@ -39,8 +40,10 @@ _REFERENCE = re.compile(r"blake3:[0-9a-f]{64}|j\d+:.+|from_file")
 class BuiltinJob(Job[T]):
     """A job of a built-in kind."""
 
-    #: Puts the labels of the caller's pandas or xarray input on the result. Only the submitting process knows them.
-    _label: Callable[[Any], Any] | None = None
+    def __init__(self, transport: Transport, status: Mapping[str, Any], label: Label | None = None) -> None:
+        super().__init__(transport, status)
+        #: Puts the labels of the caller's input on the result. Only the submitting process knows them.
+        self._label = label
 
     def _read(self) -> T:
         document = _results.exact(super()._read())
@@ -55,17 +58,24 @@ class BuiltinJob(Job[T]):
         return job
 
 
-def submit(transport: Transport, kind: str, fields: Mapping[str, Any], dim: Hashable = "time") -> dict[str, Any]:
-    """Upload the files among `fields`, which are those of the spec and `JobOptions`, and return the new job."""
+def submit(
+    transport: Transport, kind: str, fields: Mapping[str, Any], dim: Hashable = "time"
+) -> tuple[dict[str, Any], Label | None]:
+    """Submit the fields of a spec and `JobOptions`. Return the new job, and a function that labels its result."""
     spec = {name: value for name, value in fields.items() if name not in _options.JOB_OPTIONS and value is not None}
     body = _options.submission(kind, spec, {name: fields[name] for name in fields.keys() & _options.JOB_OPTIONS})
     spec = body["spec"]
     if "shard_cells" in spec:
         body["shard_cells"] = spec.pop("shard_cells")
-    if kind == "monte_carlo" and "params" in spec:
-        # Its files are among the model's parameters, which may be the caller's own dictionary.
-        spec["params"] = dict(spec["params"])
-        spec = spec["params"]
+    aligners: dict[str, Callable[[dict[str, Any]], Label | None]] = {
+        "monte_carlo": _alignment.monte_carlo,
+        "blas": _alignment.blas,
+        "climate_pca": lambda spec: _alignment.climate_pca(spec, dim),
+        "cat_model": _alignment.cat_model,
+    }
+    label = aligners[kind](spec) if kind in aligners else None
+    if kind == "monte_carlo":
+        spec = spec.get("params", {})
     for name in _FILE_FIELDS.get(kind, ()):
         if name in spec and not (name in _INLINE_FIELDS and isinstance(spec[name], (list, tuple))):
             spec[name] = _upload(transport, kind, name, spec[name], dim)
@@ -73,7 +83,7 @@ def submit(transport: Transport, kind: str, fields: Mapping[str, Any], dim: Hash
         spec["members"] = [_upload(transport, kind, "members", member, dim) for member in spec["members"]]
         if len(spec["members"]) > MEMBERS_MAX:
             spec["manifest"] = _blobs.upload(transport, ["\n".join(spec.pop("members")).encode()], "manifest.txt")
-    return dict(transport.json("POST", "/v1/jobs", body=body))
+    return dict(transport.json("POST", "/v1/jobs", body=body)), label
 
 
 def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashable) -> str:
@@ -83,6 +93,9 @@ def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashabl
         return _blobs.upload_file(transport, value)
     if name == "members" and _arrays.is_a(value, "xarray", "DataArray"):
         return _blobs.upload(transport, _arrays.netcdf(value, dim), f"{value.name or 'field'}.nc")
+    if name == "area" and _arrays.is_a(value, "xarray", "DataArray"):
+        sample = value if dim in value.dims else value.drop_vars([dim], errors="ignore").expand_dims(dim)
+        return _blobs.upload(transport, _arrays.netcdf(sample, dim), "area.nc")
     if name in ("tracks", "exposure") and _arrays.is_a(value, "pandas", "DataFrame"):
         return _blobs.upload(transport, _arrays.csv(value), f"{name}.csv")
     if kind == "ffmpeg" or name in ("tracks", "exposure", "manifest"):
@@ -102,14 +115,17 @@ def monte_carlo(transport: Transport, model: str, fields: Mapping[str, Any]) -> 
         spec["hist"] = {"edges": spec["hist"]}
     if isinstance(spec.get("quantiles"), float):
         spec["quantiles"] = [spec["quantiles"]]
-    return BuiltinJob(transport, submit(transport, "monte_carlo", {"model": model, "params": params or None, **spec}))
+    return BuiltinJob(transport, *submit(transport, "monte_carlo", {"model": model, "params": params or None, **spec}))
 
 
 def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
     """See `Client.matmul`."""
     import numpy
 
-    ranks = tuple(2 if isinstance(each, (str, os.PathLike)) else numpy.ndim(each) for each in (a, b))
+    a, b = _labels.table(a), _labels.table(b)
+    ranks = tuple(
+        2 if isinstance(each, (str, os.PathLike)) else len(_labels.of(each)) or numpy.ndim(each) for each in (a, b)
+    )
     operations: dict[tuple[int, ...], str] = {(2, 2): "gemm", (2, 1): "gemv", (3, 3): "gemm_batched"}
     if ranks not in operations:
         fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
@@ -120,22 +136,13 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
         detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
         raise InvalidRequestError(detail, "invalid-request")
     _options.convert(fields, _options.JOB_OPTIONS)
-    label = _arrays.product_labels(a, b)
-    job = BuiltinJob[Any](transport, submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))
-    job._label = label
-    return job
+    return BuiltinJob(transport, *submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))
 
 
 def eof(transport: Transport, data: Any, dim: Hashable, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
     """See `Client.eof`."""
-    if _arrays.is_a(data, "xarray", "Dataset"):
-        raise TypeError(f"select one variable of the Dataset, as in data[{next(iter(data.data_vars), 'sst')!r}]")
-    is_one = isinstance(data, (str, os.PathLike)) or hasattr(data, "shape") or not isinstance(data, Iterable)
-    members = [data] if is_one else list(data)
+    members = _alignment.members_of(data)
     first = members[0] if members else None
-    is_labelled = _arrays.is_a(first, "xarray", "DataArray")
-    is_plain = not is_labelled and not isinstance(first, (str, os.PathLike))
+    is_plain = not _arrays.is_a(first, "xarray", "DataArray") and not isinstance(first, (str, os.PathLike))
     defaults = {"outputs": ["eigenvalues", "eofs", "pcs"]} if is_plain else {}
-    job = BuiltinJob[Any](transport, submit(transport, "climate_pca", {**defaults, "members": members, **fields}, dim))
-    job._label = _arrays.eof_labels(first, dim, len(members) == 1) if is_labelled else None
-    return job
+    return BuiltinJob(transport, *submit(transport, "climate_pca", {**defaults, "members": members, **fields}, dim))

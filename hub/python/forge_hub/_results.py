@@ -54,6 +54,8 @@ class Estimate:
     histogram : Histogram or None
     document : dict
         The complete result document.
+    assets : tuple or None
+        The labels of a portfolio's assets, in the order in which they were submitted.
     """
 
     mean: float
@@ -64,6 +66,7 @@ class Estimate:
     expected_shortfall: dict[float, float]
     histogram: Histogram | None
     document: Document
+    assets: tuple[Any, ...] | None = None
 
     def __float__(self) -> float:
         return self.mean
@@ -95,7 +98,7 @@ class Losses:
         Losses by return period: ``oep`` and ``frequency``, and with `years_simulated` also ``aep``, ``aep_low``,
         ``aep_high``, ``tvar`` and ``tvar_stderr``.
     elt : pandas.DataFrame
-        The event loss table.
+        The event loss table, with each event's ``storm_id``.
     document : dict
         The complete result document, including the ``ground_up`` losses.
     """
@@ -194,7 +197,9 @@ def _losses(transport: Transport, document: Document) -> Losses:
             for name in [name for name in point if name != "return_period"]:
                 column = curves.setdefault(curve if name == "loss" else f"{curve}_{name}", {})
                 column[point["return_period"]] = point[name]
-    elt = pandas.read_csv(_blobs.read_blob(transport, document["elt"]["digest"]))
+    file = _blobs.read_blob(transport, document["elt"]["digest"])
+    # IDs such as `007` and `NA` are neither numbers nor missing.
+    elt = pandas.read_csv(file, dtype={"storm_id": str}, keep_default_na=False, float_precision="round_trip")
     frame = pandas.DataFrame(curves).rename_axis("return_period")
     return Losses(document["aal"], document["aal_stderr"], frame, elt, document)
 

@@ -79,7 +79,7 @@ def test_product_keeps_labels_and_rejects_misaligned_ones(hub: forge_hub.Client)
     pd.testing.assert_frame_equal(hub.matmul(a, b).result(), a @ b)
     left, right = xr.DataArray(a, dims=("i", "k")), xr.DataArray(b, dims=("k", "j"))
     xr.testing.assert_equal(hub.matmul(left, right).result(), left @ right)
-    for operands in ((a, b[::-1]), (left, right[::-1]), (left.T, right), (a.values * 1j, b), ([1], [1])):
+    for operands in ((a, b.rename({"x": "z"})), (left.T, right), (a.values * 1j, b), ([1], [1])):
         with pytest.raises(forge_hub.InvalidRequestError):
             hub.matmul(*operands)
 
