@@ -272,8 +272,9 @@ pub fn rewrite(path: &Path) -> io::Result<()> {
 /// Creates a directory with mode 0700, or restricts an existing one to its owner.
 ///
 /// # Errors
-/// If the directory cannot be created. A failure to change permissions is only logged.
+/// If the directory cannot be created, or belongs to another user. A failure to change permissions is only logged.
 pub fn private_folder(folder: &Path) -> io::Result<()> {
+    check_owner(folder)?;
     let Ok(known) = fs::metadata(folder) else {
         if let Some(above) = folder.parent() {
             fs::create_dir_all(above)?;
@@ -390,6 +391,22 @@ impl Drop for RealWriter {
             let _ = fs::remove_file(&self.temporary);
         }
     }
+}
+
+/// Checks that a path, if it exists, belongs to this user or to root. Its owner decides which keys and hubs we trust.
+///
+/// # Errors
+/// [`io::ErrorKind::PermissionDenied`] if it, or the link to it, belongs to another user.
+pub fn check_owner(path: &Path) -> io::Result<()> {
+    let mut owners = [fs::symlink_metadata(path), fs::metadata(path)]
+        .into_iter()
+        .flatten()
+        .map(|found| std::os::unix::fs::MetadataExt::uid(&found));
+    owners.find(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)).map_or(Ok(()), |owner| {
+        let detail =
+            format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, detail))
+    })
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub use costs::ShardCosts;
 pub use fault::Fault;
 pub use needs::{Column, Inputs, TaskNeeds};
 pub use policy::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
-pub use reducer::{Accumulator, Estimate, Reducer};
+pub use reducer::{Accumulator, Estimate, Reducer, Reliance};
 pub use tasks::{TaskAdapter, TaskOutcome, TaskVerdict};
 pub use tree::{EntryKind, Slice, TreeEntry};
 

@@ -27,6 +27,7 @@ pub struct ConsentNeeded {
     /// The project's name when the job was planned. An owner may list that instead of its ID.
     pub project_name: String,
     pub network: bool,
+    pub secrets: Vec<String>,
 }
 
 /// A job's requirements, raised to what the shards of one of its stages need.

@@ -38,5 +38,6 @@ pub enum Remedy {
     AllowCommands(ProjectId),
     /// The same, with access to the network.
     AllowNetwork(ProjectId),
+    ProvideSecret(String),
     AllowProvider(ProjectId, Option<ProviderId>),
 }

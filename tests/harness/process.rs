@@ -102,6 +102,7 @@ async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCod
     let commands = match flags {
         [] => CommandConsent::default(),
         ["--allow-commands", project, terms @ ..] => CommandConsent {
+            secrets: Vec::new(),
             projects: vec![project.to_string()],
             network: terms.contains(&"--allow-network"),
             unconfined: terms.contains(&"--allow-unconfined"),

@@ -79,6 +79,8 @@ pub struct AllowedCommands {
     pub network: bool,
     /// Whether commands run although the machine cannot confine them.
     pub unconfined: bool,
+    /// The secrets that the owner provides, as `PROJECT:NAME`.
+    pub secrets: Vec<String>,
 }
 
 /// A machine that computes shards.
@@ -156,7 +158,8 @@ pub struct Agent {
 impl Agent {
     pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
-        let CommandConsent { projects, network, unconfined } = capabilities.commands.clone();
+        let CommandConsent { projects, network, unconfined, secrets } = capabilities.commands.clone();
+        let secrets = secrets.iter().map(|(project, name)| format!("{project}:{name}")).collect();
         let (reputation, worker) = (&world.verification.trust()[id], &world.scheduler.workers()[id]);
         let chain = &world.aggregation.chains()[id];
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
@@ -187,7 +190,7 @@ impl Agent {
             region: capabilities.region.clone(),
             software: capabilities.software.clone(),
             kinds: capabilities.kinds.clone(),
-            commands: AllowedCommands { projects, network, unconfined },
+            commands: AllowedCommands { projects, network, unconfined, secrets },
             capacity: worker.capacity.into(),
             reserved: worker.reserved.into(),
             node: agent.session.map(|s| s.node.to_string()),
@@ -246,8 +249,9 @@ impl Agent {
 
     /// Lists the projects whose commands the agent runs, and on what terms.
     pub fn accepted_commands(&self) -> String {
-        let AllowedCommands { projects, network, unconfined } = &self.commands;
-        let terms = [(network, "; network allowed"), (unconfined, "; unconfined")];
+        let AllowedCommands { projects, network, unconfined, secrets } = &self.commands;
+        let (has_secrets, secrets) = (!secrets.is_empty(), format!("; secrets {}", secrets.join(", ")));
+        let terms = [(network, "; network allowed"), (unconfined, "; unconfined"), (&has_secrets, &secrets)];
         let terms: String = terms.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
         if projects.is_empty() { "none".into() } else { projects.join(", ") + &terms }
     }

@@ -42,6 +42,9 @@ fn details(data: EventData) -> Option<String> {
         ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
         AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
         AgentReadmitted { agent } => format!("Agent {agent} readmitted to the job"),
+        ResultsDoubted { shards, .. } => {
+            format!("{} will be checked as a possible cause of a failure", shard_list(&shards))
+        }
         ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
         ShardReportedFailed { shards, agent, code, .. } if code == Failed::NOT_STARTED_IN_TIME => {
             format!("{} handed back by {agent}, which had no free core", shard_list(&shards))
@@ -157,6 +160,7 @@ fn trust_reason(reason: TrustReason) -> &'static str {
     match reason {
         TrustReason::Requested => "requested by an operator",
         TrustReason::Contradicted | TrustReason::Outvoted => "other agents returned a different result",
+        TrustReason::InvalidResult => "a result failed the hub's structural checks",
         TrustReason::Refuted => "an anchor returned a different result",
         TrustReason::ProvenWrong => "proven wrong",
         TrustReason::Provider | TrustReason::Suspended => "other agents of its provider were proven wrong",

@@ -122,6 +122,9 @@ pub struct JobResult {
     pub providers: Option<u32>,
     /// Spot checks that were skipped because no eligible agent completed them.
     pub skipped_checks: u64,
+    /// Whether the result depends on a shard that only one provider computed, because no anchor or second provider was
+    /// available to confirm it.
+    pub unconfirmed: bool,
     /// Present if the result contains unchecked results from an agent that was later proven wrong, so the job should
     /// be rerun. It is the log index of the latest such verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -359,6 +362,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
         bytes: result.bytes,
         providers: Some(spot_checks.provider_count),
         skipped_checks: spot_checks.missed_count,
+        unconfirmed: spot_checks.is_unconfirmed,
         recalled_index: recalled.map(|index| index.0),
         assurance: assurance.into(),
         error_bound,

@@ -104,6 +104,8 @@ named! {
         /// The project has not allowed its provider.
         ProjectConsent = "project-consent",
         Network = "network",
+        /// Its owner does not provide a secret that the job needs.
+        Secret = "secret",
         Quarantined = "quarantined",
         Kind = "kind",
         Cpus = "cpus",

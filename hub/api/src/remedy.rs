@@ -133,6 +133,10 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
                 "hub.job('{id}').retry(after=JOB)"
             ),
         ],
+        Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
+            row!("see what the agents reported", "forge job logs {id}"),
+            retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
+        ],
         Failure::NoPrice(_) => vec![retry("ask an operator to set a price for this kind, then retry")],
         Failure::Credits { project, cost, limit, .. } => match limit {
             CreditLimit::Job { max, .. } => {
@@ -243,7 +247,6 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
         "python-not-found" => row!("ask the agent's owner to add this version of Python", "--python PATH"),
         "accumulator-budget-exceeded" | "effect-timeout" => row!("split the work into smaller jobs"),
         Failure::HUB_MEMORY => return hub_memory("split the work into smaller jobs"),
-        ShardReportedFailed::OTHER_BUILD => row!("require a single `cpu_class`"),
         ShardReportedFailed::OVER_QUOTA | "quota_exceeded" => {
             row!("ask an operator for a higher quota, or delete blobs or jobs", "forge job delete JOB", "job.delete()")
         }
@@ -308,6 +311,13 @@ impl From<Remedy> for Suggestion {
                 "start an agent that accepts them, unconfined if it has no sandbox",
                 "forge agent run --allow-commands {id} [--allow-unconfined]"
             ),
+            ProvideSecret(name) => {
+                row!(
+                    "have an agent's owner provide the secret",
+                    "forge agent run --secret {name} … (or forge dev --secret {name})",
+                    "forge_hub.local(secrets=[\"{name}\"])"
+                )
+            }
             AllowNetwork(id) => row!(
                 "run the job without the network, or start an agent that allows it",
                 "forge agent run --allow-commands {id} --allow-network"

@@ -263,6 +263,7 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     let mut request = Map::new();
     request.insert("kind".into(), fact.kind.as_str().into());
     request.extend(parse(&canonical_request(fact)).as_object().cloned().unwrap_or_default());
+    request["spec"].as_object_mut().and_then(|spec| spec.remove("env_values"));
     if let Some(name) = &fact.name {
         request.insert("name".into(), name.as_str().into());
     }

@@ -231,7 +231,13 @@ impl TaskFailure {
             }
             Outcome::OutOfMemory => {
                 let [limit, peak] = [result.memory_limit_bytes, result.peak_memory_bytes].map(binary_bytes);
-                failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}, with a peak of {peak}"))
+                // A cgroup stops a task at its limit.
+                let peak = if result.peak_memory_bytes > result.memory_limit_bytes {
+                    format!(", with a peak of {peak}")
+                } else {
+                    String::new()
+                };
+                failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}{peak}"))
             }
             Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of scratch space"),
             Outcome::MissingOutput { pattern, written, written_count } => {

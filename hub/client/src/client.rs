@@ -108,7 +108,7 @@ impl Client {
 
     /// Returns whether a node passes the health check at `path` in time.
     pub(crate) fn is_up(&self, node: &str, path: &str, within: Duration) -> impl Future<Output = bool> + use<> {
-        let request = self.link.shared.get(format!("{node}{path}")).timeout(within);
+        let request = self.link.shared.get(self.config.url(node, path)).timeout(within);
         async move { request.send().await.is_ok_and(|response| response.status().is_success()) }
     }
 
@@ -134,7 +134,7 @@ impl Client {
     pub(crate) fn request_on(&self, http: &reqwest::Client, node: &str, method: Method, path: &str) -> RequestBuilder {
         // Blobs are immutable, so they have no past.
         let at = self.config.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
-        let url = request::path(&format!("{node}{path}"), &[("project", self.project.get().cloned()), ("at", at)]);
+        let url = request::path(&self.config.url(node, path), &[("project", self.project.get().cloned()), ("at", at)]);
         // A key that cannot be a header is left out, so that the hub reports it as missing.
         let key = self.config.key.iter().filter(|key| !key.contains(char::is_control));
         key.fold(http.request(method, url), RequestBuilder::bearer_auth)

@@ -12,6 +12,9 @@ pub struct Config {
     /// Whether to replace that order by the nodes' distance, which is measured during the first request.
     pub prefers_nearest: bool,
     /// The only CA to trust, unless `trusts_system_roots`. Without one, the system's root certificates are used.
+    ///
+    /// With one, an `http` URL is reached over TLS as well. A local node offers both on its port, and whoever takes that
+    /// port over must not get the API key.
     pub ca_pem: Option<Vec<u8>>,
     /// Whether to trust the system's root certificates even if there is a CA.
     pub trusts_system_roots: bool,
@@ -24,6 +27,16 @@ pub struct Config {
     pub idempotency_key: Option<String>,
     pub timeouts: Timeouts,
     pub observer: Option<Arc<dyn Observer>>,
+}
+
+impl Config {
+    /// Returns the URL to request for a path on a node.
+    pub(crate) fn url(&self, node: &str, path: &str) -> String {
+        match node.strip_prefix("http://").filter(|_| self.ca_pem.is_some()) {
+            Some(address) => format!("https://{address}{path}"),
+            None => format!("{node}{path}"),
+        }
+    }
 }
 
 /// How long to wait for a node. The wait of a long poll is added. The default suits a person at a terminal.

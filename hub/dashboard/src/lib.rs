@@ -19,6 +19,7 @@ mod security;
 mod session;
 mod spec_form;
 mod time_travel;
+mod tokens;
 
 pub use login::LoginLinks;
 pub use security::problem_page;
@@ -64,6 +65,7 @@ struct Site {
     node: Node,
     throttle: Throttle,
     cache: ResponseCache,
+    sessions: tokens::Tokens,
     /// Limits the arrays in memory, each of which can take 100 MB.
     arrays: Arc<Semaphore>,
 }
@@ -104,6 +106,7 @@ pub fn routes(node: Node) -> Router {
         node,
         throttle: Throttle::default(),
         cache: ResponseCache::default(),
+        sessions: tokens::Tokens::default(),
         arrays: Arc::new(Semaphore::new(ARRAYS_MAX)),
     });
     Router::new()

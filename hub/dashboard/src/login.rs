@@ -6,7 +6,8 @@ use crate::components::inline_code;
 use crate::form::Form;
 use crate::layout;
 use crate::security::{PageResult, SEC_FETCH_SITE};
-use crate::session::{Cookies, Session, theme};
+use crate::session::{Cookies, Session, cookie, theme};
+use crate::tokens::Tokens;
 use axum::extract::{Query, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -14,14 +15,11 @@ use forge_api::cluster::Version;
 use forge_api::project::Key;
 use forge_api::{Code, Problem, key};
 use forge_event::Timestamp;
-use forge_event::digest::hex;
 use maud::html;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-/// Maximum number of unused login links, in all and for one API key. Adding another evicts the oldest.
-const LINKS_MAX: usize = 1024;
-const LINKS_PER_KEY_MAX: usize = 8;
+const SESSION_LIFETIME: forge_event::DurationMs = forge_event::DurationMs(7 * 86_400_000);
 /// Lifetime of the settings cookies: one year.
 const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 
@@ -33,44 +31,25 @@ const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 /// assert!(path.starts_with("/login?once=") && !path.contains("fk_example"));
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct LoginLinks(Arc<Mutex<Vec<Link>>>);
-
-#[derive(Debug)]
-struct Link {
-    secret: String,
-    key: String,
-    /// `None` for the link that a node prints at startup. Any API key can request the other kind.
-    expires_at: Option<Timestamp>,
-}
+pub struct LoginLinks(Arc<Tokens>);
 
 impl LoginLinks {
     /// Creates a link that logs in with `key`, and returns its path. `secret` must be random.
+    ///
+    /// Only the link that a node prints at startup does not expire. Any API key can request the other kind.
     pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
-        let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let own: Vec<usize> = (0..links.len()).filter(|at| links[*at].key == key).collect();
-        if own.len() >= LINKS_PER_KEY_MAX {
-            links.remove(own[0]);
-        } else if links.len() >= LINKS_MAX {
-            links.remove(0);
-        }
-        let secret = hex(&secret);
-        let path = format!("/login?once={secret}");
-        links.push(Link { secret, key: key.into(), expires_at });
-        path
+        format!("/login?once={}", self.0.add(secret, key, expires_at))
     }
 
     /// Consumes a link and returns its API key, or a message for the user.
     fn take(&self, secret: &str, now: Timestamp, is_from_another_site: bool) -> Result<String, &'static str> {
-        let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        links.retain(|link| link.expires_at.is_none_or(|end| now < end));
-        let at = links.iter().position(|link| link.secret == secret);
-        let at =
-            at.ok_or("This login link has expired or has already been used. `forge dashboard` creates another.")?;
+        let gone = "This login link has expired or has already been used. `forge dashboard` creates another.";
+        let link = self.0.get(secret, now).ok_or(gone)?;
         // Otherwise, a web page could log its visitors in to its author's project, and receive their uploads.
-        if is_from_another_site && links[at].expires_at.is_some() {
+        if is_from_another_site && link.expires_at.is_some() {
             return Err("Another site cannot open a login link. If the link is yours, paste it into the address bar.");
         }
-        Ok(links.remove(at).key)
+        Ok(self.0.remove(secret).ok_or(gone)?.key)
     }
 }
 
@@ -104,14 +83,15 @@ pub async fn log_in(State(node): State<Arc<Site>>, headers: HeaderMap, context: 
     }
 }
 
-/// Validates the API key, stores it in a cookie and redirects to `next`.
+/// Validates the API key, starts a session for it and redirects to `next`.
 async fn start_session(node: &Arc<Site>, secret: &str, next: &str, context: &Extensions) -> Result<Response, Problem> {
     let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
     let api = Api::new(node.clone(), secret, context)?;
     let _: Key = api.get(format!("/v1/keys/{id}")).await?;
     let version: Version = api.get("/version").await?;
     let mut response = Redirect::to(&local_path(next)).into_response();
-    set_cookie(node, &mut response, &Cookies::of(&version).key, secret, None);
+    let token = node.sessions.add(rand::random(), secret, Some((node.now)().after(SESSION_LIFETIME)));
+    set_cookie(node, &mut response, &Cookies::of(&version).session, &token, None);
     Ok(response)
 }
 
@@ -161,11 +141,13 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
     )
 }
 
-/// Clears the session cookie.
-pub async fn log_out(State(node): State<Arc<Site>>, session: Session) -> Response {
+/// Ends the session. This takes no request with its API key, which a thief could keep at its rate limit.
+pub async fn log_out(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions) -> PageResult {
+    let name = Cookies::of(&Api::new(node.clone(), "", &context)?.get("/version").await?).session;
+    node.sessions.remove(cookie(&headers, &name).unwrap_or_default());
     let mut response = Redirect::to("/login").into_response();
-    set_cookie(&node, &mut response, &Cookies::of(&session.version).key, "", Some(0));
-    response
+    set_cookie(&node, &mut response, &name, "", Some(0));
+    Ok(response)
 }
 
 /// Stores the selected theme or project in a cookie.
@@ -202,6 +184,8 @@ pub fn path_to(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use forge_event::KeyId;
+    use forge_event::digest::hex;
 
     #[test]
     fn login_link_works_only_once() {
@@ -225,11 +209,12 @@ mod tests {
     #[test]
     fn key_evicts_only_its_own_links() {
         let links = LoginLinks::default();
-        links.add([255; 16], "fk_quiet", None);
-        for number in 0..=LINKS_MAX as u128 {
-            links.add(number.to_le_bytes(), "fk_busy", None);
+        let spelled = |label: &str, id| key::compose(label, KeyId(id), &[7; key::SECRET_BYTES]);
+        links.add([255; 16], &spelled("quiet", 1), None);
+        for number in 0..5000u128 {
+            links.add(number.to_le_bytes(), &spelled(&number.to_string(), 2), None);
         }
-        assert_eq!(links.take(&hex(&[255; 16]), Timestamp(0), false).as_deref(), Ok("fk_quiet"));
+        assert_eq!(links.take(&hex(&[255; 16]), Timestamp(0), false), Ok(spelled("quiet", 1)));
         assert!(links.take(&hex(&[0; 16]), Timestamp(0), false).is_err());
     }
 

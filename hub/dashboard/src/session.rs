@@ -78,7 +78,8 @@ impl FromRequestParts<Arc<Site>> for Session {
         let version: Version = public.get("/version").await?;
         let names = Cookies::of(&version);
         let missing = || Problem::new(Code::Unauthenticated, "not logged in");
-        let secret = cookie(&parts.headers, &names.key).ok_or_else(missing)?;
+        let token = cookie(&parts.headers, &names.session).ok_or_else(missing)?;
+        let secret = &node.sessions.get(token, (node.now)()).ok_or_else(missing)?.key;
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
@@ -162,14 +163,18 @@ fn project_of_sweep(uri: &Uri) -> Option<String> {
 
 /// Cookie names for one cluster. They include its ID because browsers share cookies across all ports of a host.
 pub struct Cookies {
-    pub key: String,
+    /// Each node has its own sessions.
+    pub session: String,
     pub project: String,
 }
 
 impl Cookies {
     pub fn of(version: &Version) -> Cookies {
         let cluster: String = version.cluster.chars().take(CLUSTER_CHARS).collect();
-        Cookies { key: format!("forge-key-{cluster}"), project: format!("forge-project-{cluster}") }
+        Cookies {
+            session: format!("forge-session-{cluster}-{}", version.node),
+            project: format!("forge-project-{cluster}"),
+        }
     }
 }
 

@@ -207,7 +207,7 @@ pub struct Assign {
 }
 
 /// What differs between the attempts at a task.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTerms {
     /// The number of consecutive tasks that the lease covers. The agent may run just the first few.
     pub batch_size: u32,
@@ -215,6 +215,10 @@ pub struct TaskTerms {
     pub time_left: DurationMs,
     /// The saved state to resume from.
     pub checkpoint: Option<Digest>,
+    /// The API key that submitted the task. Tasks of different keys never share a process.
+    pub submitter: Option<forge_event::KeyId>,
+    /// Set if the task needs secrets, which an owner may provide for a project by its name.
+    pub project_name: String,
 }
 
 /// Signed URLs for one attempt's blobs, valid on every node while the agent holds the lease.

@@ -115,6 +115,8 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
         points = _labels.align(arguments, {name: (name, "p") if name in named else "p" for name in arguments})
         arguments |= {name: _labels.vector(arguments[name]) for name in arguments.keys() - named.keys()}
         label = _arrays.eof_frames(points["p"], [points.get(name) for name in named])
+        for name in named if spec.get("detrend") else ():
+            _require_even_steps(name, points.get(name))
     elif is_a(first, "xarray", "DataArray"):
         _arrays.require_dim(first, dim)
         if "area" not in spec and spec.get("area_var") in members[0].coords:
@@ -136,6 +138,17 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
     if is_a(spec.get("area"), "xarray", "DataArray"):
         spec["area_var"] = "field"
     return label
+
+
+def _require_even_steps(name: str, index: Any) -> None:
+    """Reject a DataFrame's index if its dates or numbers have gaps, because the hub sees only the rows' positions."""
+    if index is None or len(index) < 3 or not (hasattr(index, "asi8") or index.dtype.kind in "fiu"):
+        return
+    times = (index.values if index.dtype.kind in "fiu" else index.asi8).astype(float)
+    steps = times[1:] - times[:-1]
+    # Months differ in length by up to 11%.
+    if abs(steps - steps[0]).max() > 0.12 * abs(steps[0]):
+        raise misaligned(f"cannot detrend `{name}`: its index is unevenly spaced", "pass a DataArray with dates")
 
 
 def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:

@@ -40,14 +40,16 @@ def resolve(
     if name is None:
         url, key, ca = url or _variable("FORGE_URL"), key or _variable("FORGE_KEY"), ca or _variable("FORGE_CA")
     saved = _saved(name or _variable("FORGE_CONTEXT"))
-    urls = url.split(",") if isinstance(url, str) else url or [*saved.get("urls", ()), *saved.get("discovered", ())]
+    known = [*saved.get("urls", ()), *saved.get("discovered", ())]
+    urls = url.split(",") if isinstance(url, str) else url or known
     urls = [each.strip().rstrip("/") for each in urls if each.strip()] or [DEFAULT_URL]
-    key, ca = key or saved.get("key"), ca or saved.get("ca")
-    return Context(
-        tuple(dict.fromkeys(each if "://" in each else f"http://{each}" for each in urls)),
-        key.strip() if key else None,
-        os.path.abspath(ca) if ca else None,
-    )
+    urls = [each if "://" in each else f"http://{each}" for each in urls]
+    # A CA makes the client use TLS even for an `http` URL, so the saved one applies only to its own cluster and key.
+    known += [each.replace("//127.0.0.1:", "//localhost:") for each in known]
+    if not key or any(each in known or not each.startswith("http://") for each in urls):
+        ca = ca or saved.get("ca")
+    key = key or saved.get("key")
+    return Context(tuple(dict.fromkeys(urls)), key.strip() if key else None, os.path.abspath(ca) if ca else None)
 
 
 def _variable(name: str) -> str | None:
@@ -59,6 +61,8 @@ def _saved(name: str | None) -> dict[str, Any]:
     folder = _variable("FORGE_CONFIG_DIR") or Path(_variable("XDG_CONFIG_HOME") or "~/.config", "forge")
     path = Path(os.path.expanduser(folder), "contexts.toml")
     try:
+        if hasattr(os, "geteuid") and {path.stat().st_uid, path.parent.stat().st_uid} - {0, os.geteuid()}:
+            raise InvalidRequestError(f"{path} belongs to another user; set FORGE_CONFIG_DIR to a folder of your own")
         file = tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         file = {}

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -138,7 +138,7 @@ class LocalClient(Client):
             ready = self._process.ready()
             self.dashboard: str = ready["dashboard"]
             self.key: str = ready["key"]
-            transport = Transport(Context(tuple(ready["urls"]), self.key), self._process.check)
+            transport = Transport(Context(tuple(ready["urls"]), self.key, ready["ca"]), self._process.check)
             # Jobs and executors keep the transport, and thereby the hub, alive.
             weakref.finalize(transport, self._process.stop)
             self._open(transport)
@@ -172,7 +172,11 @@ class LocalClient(Client):
 
 
 def local(
-    agents: int = 1, nodes: int = 1, slots: int | None = None, data: str | os.PathLike[str] | None = None
+    agents: int = 1,
+    nodes: int = 1,
+    slots: int | None = None,
+    data: str | os.PathLike[str] | None = None,
+    secrets: Sequence[str] = (),
 ) -> LocalClient:
     """Start a hub on this machine, and return a client for it.
 
@@ -189,6 +193,8 @@ def local(
         Cores that each agent offers. By default, the first offers all, and the others one each.
     data : path, optional
         A folder that keeps jobs and results for the next session. By default, they are deleted.
+    secrets : sequence of str
+        Environment variables of this process, or ``NAME=@FILE``, to provide to the jobs that ask for them.
 
     Examples
     --------
@@ -197,4 +203,5 @@ def local(
     [1, 2]
     """
     options = [f"--agents={agents}", f"--nodes={nodes}", "--allow-unconfined", f"--python={sys.executable}"]
+    options += [f"--secret={secret}" for secret in secrets]
     return LocalClient(options + ([] if slots is None else [f"--slots={slots}"]), data)

@@ -95,7 +95,9 @@ class TaskOptions(JobOptions, total=False):
     max_memory : int or str
         Run a task that is out of memory again with twice as much, up to this.
     env : mapping of str to str
-        Environment variables.
+        Environment variables. Only your API key can see their values, which are deleted with the job.
+    secrets : sequence of str
+        Names of environment variables that the agent's owner provides, and that the hub never sees.
     network : bool
         Allow network access.
     seed : int
@@ -111,6 +113,7 @@ class TaskOptions(JobOptions, total=False):
     max_failures: int
     max_memory: Size
     env: Mapping[str, str]
+    secrets: Sequence[str]
     network: bool
     seed: int
     log_limit: Size
@@ -188,6 +191,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_failures": ("spec.max_failures", _same),
     "max_memory": ("spec.max_memory", _reservation),
     "env": ("spec.env", _strings),
+    "secrets": ("spec.secrets", _list),
     "network": ("spec.network", _same),
     "seed": ("spec.seed", _same),
     "log_limit": ("spec.log_limit", size_bytes),

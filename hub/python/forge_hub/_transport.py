@@ -297,7 +297,13 @@ class Transport:
 
 
 def _connect(node: str, ca: str | None) -> HTTPConnectionPool:
-    """Return a pool that trusts only `ca`, if given, and honours the proxy variables except for this machine."""
+    """Return a pool that trusts only `ca`, if given, and honours the proxy variables except for this machine.
+
+    With a CA, an ``http`` URL is reached over TLS as well. A local node offers both on its port, and whoever takes
+    that port over must neither get the API key nor send us pickles.
+    """
+    if ca and node.startswith("http://"):
+        node = "https" + node.removeprefix("http")
     url = urlsplit(node)
     host = url.hostname or ""
     proxy = urllib.request.getproxies().get(url.scheme)

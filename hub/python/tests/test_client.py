@@ -46,8 +46,9 @@ def test_arguments_override_the_environment_which_overrides_the_file(
     monkeypatch.setenv("FORGE_KEY", "")
     assert _context.resolve(None, None, None, None) == _context.Context(("https://a1", "https://a2"), "ka", "/a.pem")
     monkeypatch.setenv("FORGE_URL", "http://e1, http://e2")
+    assert _context.resolve(None, None, None, None).ca == "/a.pem", "the saved key goes only to its own hub"
     monkeypatch.setenv("FORGE_KEY", "ke")
-    assert _context.resolve(None, "k", None, None) == _context.Context(("http://e1", "http://e2"), "k", "/a.pem")
+    assert _context.resolve(None, "k", None, None) == _context.Context(("http://e1", "http://e2"), "k")
     assert _context.resolve(None, None, None, "b") == _context.Context(("http://b:1",), "kb")
     with pytest.raises(forge_hub.NotFoundError, match="available contexts: a, b"):
         forge_hub.Client(context="c")
@@ -215,3 +216,17 @@ def test_local_hub_keeps_results_in_its_data_folder(tmp_path: Path) -> None:
 def test_local_hub_says_why_it_cannot_start() -> None:
     with pytest.raises(forge_hub.ForgeError, match=r"(?s)could not start.*expected 1, 3 or 5"):
         forge_hub.local(nodes=2)
+
+
+def test_secret_is_masked_in_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    def leak(padding: int) -> None:
+        raise ValueError("." * padding + os.environ["TOKEN"])
+
+    monkeypatch.setenv("TOKEN", "hunter2hunter2")
+    with forge_hub.local(slots=1, secrets=["TOKEN"]) as hub:
+        # The second summary is truncated within the secret.
+        for padding in (0, 980):
+            with pytest.raises(ValueError, match=r"\*{14}"):
+                hub.map(leak, [padding], secrets=["TOKEN"])
+        for job in hub.request("GET", "/v1/jobs")["data"]:
+            assert "hunter" not in str(hub.request("GET", f"/v1/jobs/{job['id']}/tasks"))

@@ -126,3 +126,11 @@ def test_rates_are_matched_to_storm_ids_wherever_they_are(hub: Client, ids: list
         assert elt.set_index("storm_id")["rate"].to_dict() == rates.to_dict()
     with pytest.raises(InvalidRequestError, match="labels of `rates`"):
         hub.cat_model(DEMO / "storm.csv", DEMO / "towns.csv", rates=rates)
+
+
+def test_frame_with_a_gap_in_its_dates_is_not_detrended_by_position(hub: Client) -> None:
+    months = pd.period_range("2000-01", periods=30, freq="M")
+    frame = pd.DataFrame(np.random.default_rng(0).normal(size=(30, 4)), months.to_timestamp())
+    hub.eof(frame, modes=1, detrend=True).result()
+    with pytest.raises(InvalidRequestError, match="unevenly spaced"):
+        hub.eof(frame.set_axis(months).drop(months[10:20]), modes=1, detrend=True)

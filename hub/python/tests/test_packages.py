@@ -24,6 +24,7 @@ pytestmark = pytest.mark.skipif(
 def index(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder of packages. Each creates the file `escaped` there if its code runs outside the sandbox."""
     folder = tmp_path_factory.mktemp("index")
+    folder.chmod(0o777)  # Under root, builds run as another user.
     escape = f"import os; os.system('touch {folder}/escaped 2>/dev/null')\n"
     for version in ("1.0", "2.0"):
         with zipfile.ZipFile(folder / f"greeting-{version}-py3-none-any.whl", "w") as wheel:

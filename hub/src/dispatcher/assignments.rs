@@ -51,18 +51,26 @@ impl JobCache {
         let mut resources = job.stage.demand_of(lease.shard).resources();
         let terms = |world: &World| {
             let (work, job, task) = (world.scheduler.work(lease.job)?, world.jobs.get(lease.job)?, lease.shard);
-            // A task that ran out of memory has been given more.
-            resources.memory_bytes = work.demand(job, task).required.mem_bytes_min;
+            let stage = job.stage_of(task)?;
+            let needed = stage.demand.consent.as_ref().filter(|needed| !needed.secrets.is_empty());
             Some(TaskTerms {
+                submitter: stage.submitter,
+                project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,
                 checkpoint: work.checkpoint(task),
             })
         };
         let task = if job.has_tasks { hub.read(terms) } else { None };
-        let is_suspect = |world: &World| Some(world.scheduler.work(lease.job)?.retry(lease.shard)?.is_suspect());
-        if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
-            resources.cores = u32::MAX;
+        // A later attempt may have been given more, or have to run alone.
+        let demand = |world: &World| {
+            Some(world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard).into_owned())
+        };
+        if let Some(demand) = (lease.attempt > 1).then(|| hub.read(demand)).flatten() {
+            resources = demand.resources();
+            if demand.sharing == forge_projections::demand::Sharing::Exclusive {
+                resources.cores = u32::MAX;
+            }
         }
         let patience = |world: &World| world.scheduler.patience(world.jobs.get(lease.job)?, agent, lease);
         Some(Assign {

@@ -63,7 +63,7 @@ pub async fn run(
         Err(WorkError::QueueFull) => ("overloaded", String::new()),
     };
     tracing::warn!(%job, code, detail, "failed to validate result");
-    Err(Fault { code, detail })
+    Err(Fault::new(code, detail))
 }
 
 /// Fails a job whose check is guilty, and returns whether it has certainly ended.

@@ -35,7 +35,15 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
         let is_news = |last: Option<Observation>, seen: Observation| {
             let has_other_load =
                 last.is_none_or(|last| last.load_permille.abs_diff(seen.load_permille) > LOAD_STEP as u16);
-            differs(last.map(|last| last.link).unwrap_or_default(), seen.link) || (round == ROUNDS && has_other_load)
+            let known = last.map(|last| last.link).unwrap_or_default();
+            // An agent reports its own bandwidth, and could otherwise cause an event in every round.
+            let is_deferred = round != ROUNDS && known.download_bytes_per_s > 0;
+            let link = if is_deferred {
+                AgentLink { download_bytes_per_s: known.download_bytes_per_s, ..seen.link }
+            } else {
+                seen.link
+            };
+            differs(known, link) || (round == ROUNDS && has_other_load)
         };
         for agents in sessions.observe(hub.quorum_delay(), is_news).chunks(AGENTS_MAX) {
             let fact = AgentsObserved { node: hub.node(), agents: agents.into() };

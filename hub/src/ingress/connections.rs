@@ -316,6 +316,13 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Returns the next byte without consuming it, or 0 if the client has hung up.
+    pub async fn peek(&mut self) -> io::Result<u8> {
+        let mut byte = [0];
+        let peeked = self.connection.close.run_until_cancelled(self.tcp.peek(&mut byte)).await;
+        peeked.ok_or(io::ErrorKind::TimedOut)?.map(|_| byte[0])
+    }
+
     fn unless_closed<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));

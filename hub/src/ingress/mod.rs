@@ -3,6 +3,7 @@
 //! Every request passes through `middleware.rs`. Handlers live in `routes/` and authenticate through the extractor in
 //! `request.rs`.
 
+mod acceptor;
 mod access;
 mod body_drain;
 mod concurrency;
@@ -29,9 +30,9 @@ pub use routes::openapi;
 pub use state::Services;
 pub use tls::{RestCa, RestTls, ServerCertificate, TlsError};
 
+use acceptor::Acceptor;
 use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
-use axum_server::tls_rustls::RustlsAcceptor;
 use connections::Connections;
 use futures::future::BoxFuture;
 use serde_json::Value;
@@ -80,19 +81,21 @@ pub fn serve(
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let (routes, description) = routes::routes().split_for_parts();
     let description = routes::docs::description(&description);
+    let is_plain = !services.serves_tls;
     let state = RestState::new(services, limits, shutdown.clone(), &description);
-    Box::pin(serve_router(router(routes, &description, state), listener, tls, limits, shutdown))
+    Box::pin(serve_router(router(routes, &description, state), listener, tls, is_plain, limits, shutdown))
 }
 
 async fn serve_router(
     router: Router,
     listener: TcpListener,
     tls: Option<RestTls>,
+    is_plain: bool,
     limits: RestLimits,
     shutdown: CancellationToken,
 ) -> Result<(), ServeError> {
     let address = listener.local_addr().map_err(ServeError::Address)?;
-    if tls.is_none() && !address.ip().is_loopback() {
+    if is_plain && !address.ip().is_loopback() {
         return Err(ServeError::PlainBeyondLoopback { address });
     }
     let broken = |source| ServeError::Io { address, source };
@@ -111,10 +114,7 @@ async fn serve_router(
     let http = server.http_builder();
     http.http1().max_buf_size(HEADER_BYTES_MAX as usize);
     http.http2().max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX);
-    let served = match tls {
-        None => server.acceptor(connections).serve(app).await,
-        Some(tls) => server.acceptor(RustlsAcceptor::new(tls.0).acceptor(connections)).serve(app).await,
-    };
+    let served = server.acceptor(Acceptor { connections, tls, is_plain }).serve(app).await;
     closer.abort();
     sweeper.abort();
     served.map_err(broken)

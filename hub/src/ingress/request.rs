@@ -348,6 +348,15 @@ impl ApiRequest {
         Err(Problem::new(Code::ReplicaBehind, detail).into())
     }
 
+    pub fn presented_key(&self) -> key::ApiKey {
+        presented_key(&self.headers).unwrap_or_else(|_| unreachable!("the request is authenticated"))
+    }
+
+    /// Returns a secret that only this API key's holder can derive, to keep others from guessing at a digest's input.
+    pub fn salt(&self) -> Digest {
+        Digest::of(&[&b"forge salt"[..], &self.presented_key().secret].concat())
+    }
+
     /// Revalidates the key after catching up or waiting, since it may have been revoked through another node.
     pub fn recheck_key(&self) -> Result<(), ApiError> {
         let now = self.hub().clock().now();
@@ -402,6 +411,9 @@ impl ApiRequest {
     fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
         let idempotency = self.idempotency()?;
+        // The values of `env` are not in the log, and the fingerprint must not help anyone to guess them.
+        let has_values = body["spec"]["env"].as_object().is_some_and(|env| !env.is_empty());
+        let project = if has_values { format!("{project} {}", self.salt()) } else { project };
         let request = fingerprint::request(self.method.as_str(), &self.path, &project, body);
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
     }

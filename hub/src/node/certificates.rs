@@ -69,10 +69,10 @@ impl CaFiles {
     }
 }
 
-/// Returns the certificate that a node with this configuration serves, or `None` if it serves plain HTTP.
-pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<Option<ServerCertificate>, CertificateError> {
-    if file.plain_rest {
-        return if file.tls == TlsConfig::default() { Ok(None) } else { Err(CertificateError::Plain) };
+/// Returns the certificate that a node with this configuration serves.
+pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, CertificateError> {
+    if file.plain_rest && file.tls != TlsConfig::default() {
+        return Err(CertificateError::Plain);
     }
     let own = file.listen.rest.ip();
     let own = (!own.is_unspecified()).then(|| own.to_string());
@@ -84,12 +84,12 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<Option<ServerCertific
     match (&file.tls.certificate, &file.tls.key) {
         (Some(path), Some(key)) => {
             let adopted = ca.adopt(&read(path)?, &read(key)?, &hosts, now);
-            adopted.map(Some).map_err(|source| CertificateError::Supplied { path: path.clone(), source })
+            adopted.map_err(|source| CertificateError::Supplied { path: path.clone(), source })
         }
         (None, None) => {
             let own = own.filter(|own| !hosts.contains(own));
             hosts.extend(own);
-            Ok(Some(ca.issue(&hosts, now)?))
+            Ok(ca.issue(&hosts, now)?)
         }
         _ => Err(CertificateError::Unpaired),
     }
@@ -99,25 +99,24 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<Option<ServerCertific
 pub(super) struct Certificates {
     /// What agents are told to trust, and what joining nodes receive.
     pub ca: watch::Sender<RestCa>,
-    /// `None` if the node serves plain HTTP.
-    pub tls: Option<RestTls>,
+    pub tls: RestTls,
     metrics: Arc<Metrics>,
 }
 
 impl Certificates {
     pub fn open(dir: &Path, file: &NodeFile, metrics: Arc<Metrics>) -> Result<Certificates, CertificateError> {
         let ca = data_dir::load_ca(dir)?;
-        let certificate = load(file, &ca)?.inspect(|certificate| report_expiry(certificate, &metrics));
-        Ok(Certificates { ca: watch::Sender::new(ca), tls: certificate.as_ref().map(RestTls::new), metrics })
+        let certificate = load(file, &ca)?;
+        report_expiry(&certificate, &metrics);
+        Ok(Certificates { ca: watch::Sender::new(ca), tls: RestTls::new(&certificate), metrics })
     }
 
     /// Reads the files again. Nothing changes on error.
     pub fn reload(&self, dir: &Path, file: &NodeFile) -> Result<(), CertificateError> {
         let ca = data_dir::load_ca(dir)?;
-        if let Some((tls, certificate)) = self.tls.as_ref().zip(load(file, &ca)?) {
-            report_expiry(&certificate, &self.metrics);
-            tls.replace(&certificate);
-        }
+        let certificate = load(file, &ca)?;
+        report_expiry(&certificate, &self.metrics);
+        self.tls.replace(&certificate);
         self.ca.send_replace(ca);
         Ok(())
     }

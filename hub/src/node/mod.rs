@@ -223,7 +223,7 @@ impl Node {
         listen.agents = agents.address();
         servers.spawn(agents.run(dispatcher, listeners.clone()));
         let limits = RestLimits::of(&file.limits, descriptors);
-        let tls = certificates.tls.clone();
+        let tls = Some(certificates.tls.clone());
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
         let addresses = NodeFile { listen, ..file.clone() }.addresses()?;
         let (refuse, refusal) = watch::channel(None);

@@ -93,12 +93,26 @@ pub struct CommandConsent {
     pub network: bool,
     /// Whether tasks run although the machine cannot confine them.
     pub unconfined: bool,
+    /// The secrets that the owner provides, each as an entry of `projects` and a name. Sorted and deduplicated.
+    pub secrets: Vec<(String, String)>,
 }
 
 impl CommandConsent {
     /// Returns whether the project with this ID and name is listed.
     pub fn allows(&self, project: ProjectId, name: &str) -> bool {
-        self.projects.iter().any(|entry| entry.parse::<ProjectId>().map_or(entry == name, |id| id == project))
+        self.projects.iter().any(|entry| CommandConsent::is_entry_for(entry, project, name))
+    }
+
+    /// Returns whether the owner provides a secret for the project with this ID and name.
+    pub fn provides(&self, secret: &str, project: ProjectId, name: &str) -> bool {
+        self.secrets
+            .iter()
+            .any(|(entry, provided)| provided == secret && CommandConsent::is_entry_for(entry, project, name))
+    }
+
+    /// Returns whether an entry of `projects` means the project with this ID and name.
+    pub fn is_entry_for(entry: &str, project: ProjectId, name: &str) -> bool {
+        entry.parse::<ProjectId>().map_or(entry == name, |id| id == project)
     }
 }
 

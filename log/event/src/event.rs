@@ -176,6 +176,7 @@ events! {
     TasksCancelled Decision "tasks.cancelled" (job),
     AttemptsObserved Fact "attempts.observed",
     AttemptSalvaged Fact "attempt.salvaged" (job),
+    ResultsDoubted Decision "results.doubted" (job),
 }
 
 impl Event {
@@ -187,6 +188,7 @@ impl Event {
             Event::ShardAssigned(e) => e.shards.is_canonical(),
             Event::ShardRequeued(e) => e.shards.is_canonical(),
             Event::ShardAbandoned(e) => e.shards.is_canonical(),
+            Event::ResultsDoubted(e) => e.shards.is_canonical(),
             Event::ShardSkipped(e) => e.shards.is_canonical(),
             Event::TasksCancelRequested(e) => e.tasks.is_canonical(),
             Event::TasksCancelled(e) => e.tasks.is_canonical(),

@@ -46,6 +46,8 @@ pub enum Failure {
     TasksNotStarted { tried: u32, unfinished: u64, last: Abandonment },
     /// No known agent has the resources that this task takes from its row.
     TaskTooLarge(ShardIndex, crate::Resources),
+    /// A result had to be confirmed, but other agents could not reproduce it, and nothing settled who is right.
+    Unconfirmed,
 }
 
 crate::named! {
@@ -98,6 +100,8 @@ pub enum EffectFailure {
     ShardCount(u64),
     /// The plan has this many bytes, which do not fit into an event.
     PlanBytes(u64),
+    /// The assembled output failed its final check, because of the result of one of these shards.
+    WrongOutput(crate::Runs),
 }
 
 /// Why a task gets no further attempt, although it has no result.
@@ -130,6 +134,7 @@ impl Failure {
             Failure::Effect(_, failure) => failure.code(),
             Failure::Permanent { last, .. } => &last.code,
             Failure::Attempts { .. } | Failure::TooManyRecalls => "attempts-exhausted",
+            Failure::Unconfirmed => "unconfirmed",
             Failure::ShardCrashed(_) => "shard-crashed",
             Failure::TooManyRetries { .. } => "too-many-exceptions",
             Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => Failure::TASKS,
@@ -151,6 +156,7 @@ impl EffectFailure {
             EffectFailure::DependencyDeleted(_) => "dependency-deleted",
             EffectFailure::TooManyInputs { .. } => "too-many-inputs",
             EffectFailure::ShardCount(_) => "plan-too-large",
+            EffectFailure::WrongOutput(_) => "wrong-output",
             EffectFailure::PlanBytes(_) => "too-large-inline",
         }
     }

@@ -121,8 +121,9 @@ impl ShardReportedFailed {
     pub const NOT_STARTED_IN_TIME: &str = "not-started-in-time";
     /// Failure code for an upload that the project's blob quota has no room for.
     pub const OVER_QUOTA: &str = "blob-quota-exceeded";
-    /// Failure code for an agent whose tool build differs from the one that computed the job's other shards.
-    pub const OTHER_BUILD: &str = "agent-class-differs";
+    /// Failure codes for a shard of a built-in kind that has exceeded its reservation.
+    pub const OUT_OF_MEMORY: &str = "out-of-memory";
+    pub const SCRATCH_LIMIT: &str = "scratch-limit";
 }
 
 named! {
@@ -154,6 +155,8 @@ named! {
         Unfunded = "unfunded",
         /// See [`RevokeReason::Moved`].
         Moved = "moved",
+        /// A shard of a built-in kind needed more memory or scratch space than its estimate, and gets more.
+        Underestimated = "underestimated",
     }
 }
 

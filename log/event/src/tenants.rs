@@ -136,6 +136,8 @@ pub struct BlobRecorded {
     pub is_reused: bool,
     /// Whether a client uploaded the blob only in order to submit a job. It then belongs to the jobs that use it.
     pub is_implicit: bool,
+    /// Whether it holds the values of a job's environment variables. Only the agents that run such a job can read it.
+    pub is_private: bool,
 }
 
 /// Deletes an upload that no job holds. Without an API key, its retention period has passed.

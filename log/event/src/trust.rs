@@ -35,6 +35,13 @@ pub struct SpotCheckAbandoned {
     pub reason: AbandonReason,
 }
 
+/// A job was about to fail in a way that these unconfirmed results may have caused, so they are spot-checked first.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ResultsDoubted {
+    pub job: JobId,
+    pub shards: Runs,
+}
+
 /// Another agent reproduced the results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardVerified {
@@ -97,6 +104,8 @@ named! {
         /// An anchor contradicted a result that must be bit-identical, but no second agent was available to confirm.
         /// Treated like `Outvoted`, and the agent also forfeits its earnings in holdback.
         Refuted = "refuted",
+        /// A result failed the hub's structural checks, and another agent's result for the same shard passed them.
+        InvalidResult = "invalid_result",
     }
 }
 

@@ -1,7 +1,7 @@
 //! What an adapter reports about a job that it cannot process.
 
 use alloc::string::String;
-use forge_event::{Diagnostic, EffectFailure};
+use forge_event::{Diagnostic, EffectFailure, Runs};
 
 /// Why planning, validation or reduction failed. It becomes the job's `error`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -10,16 +10,26 @@ pub struct Fault {
     pub code: &'static str,
     /// What was found. The log may record it, so the fix belongs in [`super::Adapter::advice`].
     pub detail: String,
+    /// The shards of the first stage of which at least one has a wrong result, if that is the fault.
+    pub suspects: Runs,
 }
 
 impl Fault {
     pub fn new(code: &'static str, detail: impl Into<String>) -> Fault {
-        Fault { code, detail: detail.into() }
+        Fault { code, detail: detail.into(), suspects: Runs::default() }
+    }
+
+    /// Returns the fault for an output that failed its final check. The hub has the `suspects` computed again.
+    pub fn wrong_output(suspects: Runs) -> Fault {
+        Fault { suspects, ..Fault::new("wrong-output", "the output failed its final check") }
     }
 }
 
 impl From<Fault> for EffectFailure {
-    fn from(Fault { code, detail }: Fault) -> EffectFailure {
+    fn from(Fault { code, detail, suspects }: Fault) -> EffectFailure {
+        if !suspects.is_empty() {
+            return EffectFailure::WrongOutput(suspects);
+        }
         EffectFailure::Reported(Diagnostic { code: code.into(), text: detail })
     }
 }

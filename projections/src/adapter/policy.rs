@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub enum Reproducibility {
     /// Always.
     BitExact,
-    /// If they have the same builds of the policy's `software`. Spot checks then go only to such agents.
+    /// If they have the same builds of the policy's `software`. The hub pins each job to one set of builds.
     SameBuild,
     /// Never reliably, so one result says nothing about another.
     Never,
@@ -54,9 +54,11 @@ impl ExecutionPolicy {
 }
 
 /// What both the project and an agent's owner have to allow.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Consent {
     pub network: bool,
+    /// The names of the secrets that the owner has to provide.
+    pub secrets: Vec<String>,
 }
 
 /// How long a metered shard may run, and so be charged for.

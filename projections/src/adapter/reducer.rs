@@ -7,6 +7,30 @@ use core::fmt::Debug;
 use core::ops::Range;
 use forge_event::ShardIndex;
 
+/// How much a job relies on each result of a stage, which decides how those are verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub enum Reliance {
+    /// It is one term of a sum. A sample is checked.
+    #[default]
+    Summed,
+    /// Later work reads it. A sample is checked, and the rest if that work fails.
+    Read,
+    /// The size or the price of later stages follows from it, or it is its stage's only result. Each comes from an
+    /// anchor, or is confirmed by another provider.
+    Decisive,
+}
+
+impl Reliance {
+    /// Returns the reliance on a stage of a job of any kind.
+    pub fn of(adapter: &dyn Adapter, spec: &[u8], plan: &Plan) -> Reliance {
+        match adapter.reducer() {
+            Some(_) if plan.shard_count == 1 => Reliance::Decisive,
+            Some(reducer) => reducer.reliance(spec, &plan.body),
+            None => Reliance::Summed,
+        }
+    }
+}
+
 /// A kind whose results are folded into an [`Accumulator`] for each stage, and then reduced.
 pub trait Reducer: Adapter {
     /// Returns a shard's number of cells if it can be resumed after any of them, or `None` if it has to run as a whole.
@@ -18,6 +42,11 @@ pub trait Reducer: Adapter {
     /// Returns a plan whose shard 0 is the given range of a shard's [`Reducer::resumable_cells`].
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, _cells: Range<u64>) -> Vec<u8> {
         plan.to_vec()
+    }
+
+    /// Returns how much the job relies on each result of a stage with several shards.
+    fn reliance(&self, _spec: &[u8], _plan: &[u8]) -> Reliance {
+        Reliance::Summed
     }
 
     /// Returns the expected number of stages, given the plan of the first. It is used only to show progress.

@@ -37,6 +37,7 @@ impl Explainer<'_> {
             (TrustReason::Outvoted | TrustReason::Refuted, Some((event, shard))) => {
                 format!("other agents recomputed {shard} and returned a different result (event {event})")
             }
+            (TrustReason::InvalidResult, _) => "one of its results failed the hub's structural checks".into(),
             (TrustReason::Outvoted | TrustReason::Refuted, None) => {
                 "other agents recomputed one of its shards and returned a different result".into()
             }

@@ -82,6 +82,7 @@ impl Explainer<'_> {
         Some(match unmet.test {
             Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
             Test::Lacks(Refusal::Owner | Refusal::Project) => "consent".into(),
+            Test::Lacks(Refusal::Secret) => "secrets".into(),
             Test::Lacks(Refusal::Network) => "network".into(),
             Test::Lacks(Refusal::Quarantine) => "trust".into(),
         })

@@ -95,6 +95,9 @@ impl Explainer<'_> {
                 ", but is recalled: it contains unchecked results from an agent that was later proven wrong";
             why.suggestions.push(Remedy::Rerun(id));
         }
+        if self.verification.of_job(id).is_unconfirmed {
+            why.headline += ". Its result is unconfirmed: no anchor or second provider was available";
+        }
         match job.wrong_result_count {
             0 => {}
             1 => why.headline += ". 1 wrong result was caught and discarded",
@@ -122,7 +125,11 @@ impl Explainer<'_> {
         let (count, since) = spot_checks.of_job(id).fold((0, None), |(count, first), (_, spot_check)| {
             (count + 1, Some(first.map_or(spot_check.origin, |first: EventIndex| first.min(spot_check.origin))))
         });
+        let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
+            1.. if awaits_agent => {
+                "All results are in; waiting for an anchor or another provider's agent to confirm them".into()
+            }
             1 => "All results are in; waiting for 1 spot check".into(),
             _ => format!("All results are in; waiting for {count} spot checks"),
         };

@@ -49,6 +49,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
             }
         }
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
+        Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
         Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
         Failure::TooManyRetries { count, limit } => {
             format!("{count} shards are being retried, which exceeds the limit of {limit}")
@@ -113,6 +114,7 @@ pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
             format!("with those of {dependency}, the dependencies have more than {limit} output files")
         }
         ShardCount(count) => format!("the plan has {count} shards; a job must have between 1 and 2^32 - 1"),
+        WrongOutput(_) => "the output failed its final check, and no other agent could correct it".into(),
         PlanBytes(bytes) => format!("the plan is {bytes} bytes, exceeding the limit of {INLINE_BYTES_MAX}"),
     }
 }

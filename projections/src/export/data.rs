@@ -254,6 +254,7 @@ event_data! { |e, cx|
     AgentExcluded "job.agent_excluded" { agent: String, until: String }
     AgentReadmitted "job.agent_readmitted" { agent: String }
     ShardSkipped "shard.skipped" { shards: Runs }
+    ResultsDoubted "results.doubted" { shards: Runs }
     ShardReportedFailed "shard.reported_failed" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String,
     }

@@ -263,6 +263,10 @@ impl Jobs {
         hold.amount.0 = hold.amount.0.saturating_add_signed(amount);
     }
 
+    pub(crate) fn pin(&mut self, id: JobId, builds: Arc<[alloc::string::String]>) {
+        self.job_mut(id).builds = builds;
+    }
+
     pub(crate) fn set_starved(&mut self, id: JobId, is_starved: bool) {
         self.job_mut(id).is_starved = is_starved;
         self.set_unfunded(id, is_starved);

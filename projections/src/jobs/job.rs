@@ -1,7 +1,7 @@
 //! The record of one job.
 
 use super::TaskTimes;
-use crate::adapter::{Accumulator, Adapter, Adapters, Consent, Metering, Reducer, TaskNeeds, TaskPolicy};
+use crate::adapter::{Accumulator, Adapter, Adapters, Consent, Metering, Reducer, Reliance, TaskNeeds, TaskPolicy};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::borrow::Cow;
@@ -61,12 +61,17 @@ pub struct Stage {
     pub accumulator_bytes: u64,
     /// Run time of a typical shard, according to the adapter's cost model.
     pub shard_cost_ns: u64,
+    pub reliance: Reliance,
+    /// The spot checks that the stage's price includes, as a percentage of its results.
+    pub checks_percent: u32,
     /// What each shard demands of its agent.
     pub demand: Arc<Demand>,
     /// Where its tasks differ from that.
     pub needs: Arc<TaskNeeds>,
     /// The spec of tasks that were added to an open job.
     pub added_spec: Option<Arc<[u8]>>,
+    /// The API key that submitted the job, or added these tasks.
+    pub submitter: Option<KeyId>,
 }
 
 impl Stage {
@@ -140,6 +145,8 @@ pub struct Job {
     pub by: RequestOrigin,
     /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
     pub is_reproducible: bool,
+    /// Otherwise, the software builds that compute and check all of its shards: those of its first agent.
+    pub builds: Arc<[String]>,
     pub allows_speculation: bool,
     pub is_verifiable: bool,
     pub consent: Option<Consent>,
@@ -309,6 +316,28 @@ impl Job {
     /// If the shard has not been planned.
     pub fn demand(&self, shard: ShardIndex) -> Cow<'_, Demand> {
         self.stage_of(shard).expect("the shard has been planned").demand_of(shard)
+    }
+
+    /// Returns whether a shard's result has to come from an anchor, or be confirmed by another provider.
+    pub(crate) fn is_decisive(&self, shard: ShardIndex) -> bool {
+        self.submitted.verify != Some(Verify::None)
+            && self.stage_of(shard).is_some_and(|stage| stage.reliance == Reliance::Decisive)
+    }
+
+    /// Returns whether every result has to be confirmed, however long that takes.
+    pub(crate) fn is_critical(&self) -> bool {
+        matches!(
+            self.submitted.verify,
+            Some(Verify::Quorum { .. } | Verify::Adaptive { assurance: Assurance::Critical })
+        )
+    }
+
+    /// Returns whether its next agent sets its `builds`, because nothing has been computed with any yet.
+    pub(crate) fn is_unpinned(&self) -> bool {
+        self.is_verifiable
+            && !self.is_reproducible
+            && self.stages.len() == 1
+            && self.accepted_count + self.in_flight_count == 0
     }
 
     /// Returns how long a shard may run, if it is metered and has been planned.

@@ -120,7 +120,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentExcluded(e) => tasks::attempts::excluded(world, e),
         Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 
-        Event::TasksAdded(e) => tasks::additions::added(world, e, adapters),
+        Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
         Event::TasksCancelRequested(e) => {
             e.tasks.iter().for_each(|task| world.scheduler.request_cancellation(e.job, task, now.index))
         }
@@ -145,6 +145,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
         Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
+        Event::ResultsDoubted(e) => super::verification::doubts::doubted(world, e),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 

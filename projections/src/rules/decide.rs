@@ -24,6 +24,8 @@ pub(super) struct Decider<'a> {
     pub assignable: u64,
     /// Agents that are kept free for shards that are first in line but do not fit yet.
     pub withheld: BTreeSet<AgentId>,
+    /// Searches note here when they will stop waiting for an absent agent.
+    pub wait_ends_at: core::cell::Cell<Option<Timestamp>>,
     decisions: Vec<Event>,
     bytes: usize,
 }
@@ -48,6 +50,11 @@ impl Decider<'_> {
         has_backlog
     }
 
+    /// Asks for another batch at the end of a wait.
+    pub fn wake_at(&self, at: Timestamp) {
+        self.wait_ends_at.update(|earlier| Some(earlier.map_or(at, |earlier| earlier.min(at))));
+    }
+
     /// Returns whether the batch may assign more shards.
     pub fn may_assign(&mut self) -> bool {
         !self.defer_if(self.assignable == 0) && !self.is_full()
@@ -56,7 +63,15 @@ impl Decider<'_> {
 
 pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     let (assignable, withheld) = (ASSIGNED_SHARDS_MAX, BTreeSet::new());
-    let d = &mut Decider { world, adapters, assignable, withheld, decisions: Vec::new(), bytes: 0 };
+    let d = &mut Decider {
+        world,
+        adapters,
+        assignable,
+        withheld,
+        wait_ends_at: None.into(),
+        decisions: Vec::new(),
+        bytes: 0,
+    };
     record_roots(d);
 
     // Respond to the batch's facts.
@@ -97,6 +112,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
     tasks::interruptions::restore(d);
     let withheld_for_new = scheduling::assign::withhold_for_new(d);
+    scheduling::assign::assign_retries(d);
     assign::assign_spot_checks(d);
     recall::requeue_recalled(d);
     scheduling::assign::assign_work(d, &withheld_for_new);
@@ -112,6 +128,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     jobs::dependencies::fail_unmet(d);
     jobs::retirement::retire_due(d);
 
+    d.world.batch.wait_ends_at = d.wait_ends_at.get();
     d.world.batch.assert_settled();
     core::mem::take(&mut d.decisions)
 }
@@ -145,6 +162,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         world.verification.spot_checks().next_ready(*at),
         world.ledger.holdback().next_expiry(),
         agents::next_expiry(world),
+        world.batch.wait_ends_at,
     ];
     let deadlines = deadlines.into_iter().flatten().map(|deadline| cluster.time_of(deadline));
     deadlines.chain(times.into_iter().flatten()).min().map(|next| next.max(*at))

@@ -9,6 +9,7 @@ use super::jobs::funding;
 use crate::adapter::Adapters;
 use crate::aggregation::Outcome;
 use crate::ledger::{Account, Ledger};
+use crate::verification::ordered_checks_percent;
 use crate::world::{UnpaidResults, World};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -82,7 +83,9 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
             let partners = world.verification.recalls_mut().take_replaced(job, reruns.count());
             bill(world, Purpose::Result, charged, Vec::new());
             bill(world, Purpose::Rerun, reruns, partners);
-        } else if world.ledger.draw_spot_check_funds(job, rate.of(shards.count().into())) {
+        } else if is_in_price(world, job, &shards)
+            && world.ledger.draw_spot_check_funds(job, rate.of(shards.count().into()))
+        {
             bill(world, Purpose::Result, shards, Vec::new());
         } else {
             let checks = world.verification.spot_checks_mut();
@@ -90,6 +93,18 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
             bill(world, Purpose::SpotCheck, shards, partners);
         }
     }
+}
+
+/// Returns whether a job's price includes these answers to spot checks. It includes none that a wrong result caused.
+fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
+    let (job, recall) = (&world.jobs[id], world.verification.recalls().of_job(id));
+    let is_confirmation = |shard| {
+        let check = world.verification.spot_checks().get(id, shard);
+        job.is_decisive(shard)
+            && check.is_some_and(|check| check.is_required && check.answers.is_empty())
+            && recall.is_none_or(|recall| !recall.contains(shard))
+    };
+    ordered_checks_percent(job.submitted.verify) > 0 || shards.iter().all(is_confirmation)
 }
 
 /// Splits shards into those that a job has yet to pay for, and those that it has paid for once already: recalled

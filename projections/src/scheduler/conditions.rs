@@ -37,6 +37,9 @@ impl Workers {
             if needed.network {
                 add("allowing the network", Refusal::Network);
             }
+            if !needed.secrets.is_empty() {
+                add("providing the secrets", Refusal::Secret);
+            }
             add("not quarantined", Refusal::Quarantine);
         }
         if let Some(name) = kind.as_ref().filter(|_| self.classes().any(|class| !class.kinds.is_empty())) {

@@ -19,6 +19,8 @@ pub enum Refusal {
     Project,
     /// The tasks need the network, which the owner has not allowed.
     Network,
+    /// The tasks need a secret that the owner does not provide for the project.
+    Secret,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,
 }
@@ -43,7 +45,12 @@ impl Workers {
             Some((provider, _)) if !self.allowed_providers.contains(&(needed.project, *provider)) => {
                 Some(Refusal::Project)
             }
-            Some((_, given)) => (needed.network && !given.network).then_some(Refusal::Network),
+            Some((_, given)) if needed.network && !given.network => Some(Refusal::Network),
+            Some((_, given)) => needed
+                .secrets
+                .iter()
+                .any(|secret| !given.provides(secret, needed.project, &needed.project_name))
+                .then_some(Refusal::Secret),
         }
     }
 

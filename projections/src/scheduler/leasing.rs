@@ -1,9 +1,9 @@
 //! The life cycle of a lease: its grant and its end.
 
+use super::Worker;
 use super::leases::Released;
 use super::terms::{Terms, halfway};
 use super::timing::Sample;
-use super::workers::Worker;
 use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Now};
 use crate::jobs::{Job, Jobs};

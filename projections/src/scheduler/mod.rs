@@ -15,10 +15,12 @@ mod fair_share;
 mod leases;
 mod leasing;
 mod placement;
+mod retry;
 mod speculation;
 mod tasks;
 mod terms;
 mod timing;
+mod worker;
 mod workers;
 
 pub use attempts::{Attempts, Observed};
@@ -28,11 +30,14 @@ pub(crate) use conditions::{Condition, Test};
 pub use consent::Refusal;
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
+pub use retry::Retry;
+pub(crate) use retry::{AVOID_COUNT_MAX, is_excused};
 pub(crate) use tasks::{Rerun, SavedState, TaskHistory};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
-pub use workers::{Worker, Workers};
+pub use worker::Worker;
+pub use workers::Workers;
 
 use crate::collections::{CowMap, Interner, ShardSet};
 use crate::demand::{Demand, Sharing};
@@ -43,78 +48,15 @@ use alloc::vec::Vec;
 use fair_share::{FairShare, Queue};
 use forge_event::*;
 use placement::Locality;
+use retry::{AVOID_TIME, remember};
 use serde::{Deserialize, Serialize};
 use speculation::Speculation;
 use tasks::Tasks;
 use timing::TimingProfiles;
 
-/// Maximum number of agents remembered as having failed a shard.
-pub(crate) const AVOID_COUNT_MAX: usize = 4;
-/// How long after its backoff a retry avoids the agents that failed it.
-const AVOID_TIME: DurationMs = DurationMs(5_000);
 /// Backoff after the first failed attempt. It doubles with each further one.
 const BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
-
-/// A shard whose last attempt ended without a result.
-#[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct Retry {
-    /// The number of the last attempt.
-    pub attempt: AttemptNumber,
-    /// When the next attempt may start.
-    pub ready_at: Timestamp,
-    /// The agents that failed the shard, most recent first.
-    pub avoid: Vec<AgentId>,
-    /// The `shard.requeued` event.
-    pub origin: EventIndex,
-    /// Whether the shard is waiting for an agent, as opposed to being leased again.
-    pub pending: bool,
-    /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
-    pub overruns: u32,
-    /// The number of attempts that found their agent's disk full.
-    pub(crate) full_disk_count: AttemptNumber,
-    /// The attempts that were lost with their agents, most recent first. These may yet report a crash.
-    pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
-    /// The agents that crashed while they were running the shard, most recent first.
-    pub crashed: Vec<AgentId>,
-    /// Whether every agent that could run the task has failed it, so that there is no point in waiting for another.
-    has_no_alternative: bool,
-}
-
-/// Puts `item` first in a list of at most [`AVOID_COUNT_MAX`] distinct items.
-fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
-    list.retain(|known| *known != item);
-    list.insert(0, item);
-    list.truncate(AVOID_COUNT_MAX);
-}
-
-impl Retry {
-    /// Returns whether the shard may have crashed an agent, and therefore runs alone.
-    pub fn is_suspect(&self) -> bool {
-        !self.crashed.is_empty()
-    }
-
-    /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and those
-    /// that were lost with it more than once.
-    pub(crate) fn stallers(&self) -> impl Iterator<Item = AgentId> {
-        let lost = || self.lost.iter().map(|(agent, _)| *agent);
-        let lost_again = lost().filter(move |agent| lost().filter(|other| other == agent).count() > 1);
-        self.avoid.iter().copied().filter(|_| self.overruns > 0).chain(lost_again)
-    }
-
-    /// Returns whether the next attempts at both shards are subject to the same rules.
-    pub(crate) fn has_history_of(&self, other: &Retry) -> bool {
-        (self.attempt, &self.avoid, self.overruns, &self.crashed)
-            == (other.attempt, &other.avoid, other.overruns, &other.crashed)
-            && self.has_no_alternative == other.has_no_alternative
-            && self.stallers().eq(other.stallers())
-    }
-
-    /// Returns the time from which the agents in `avoid` may get the shard again.
-    pub(crate) fn avoids_until(&self) -> Timestamp {
-        if self.has_no_alternative { self.ready_at } else { self.ready_at.after(AVOID_TIME) }
-    }
-}
 
 /// Consecutive shards that are waiting for their first attempt.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -150,6 +92,8 @@ pub struct JobWork {
     retries: CowMap<ShardIndex, Retry>,
     /// Attempts that do not count as failures of the shard: the agent was lost, did not sign, or ran out of disk.
     excused: CowMap<ShardIndex, AttemptNumber>,
+    /// What the shards of a built-in kind reserve if its estimate was too low for them. Their spot checks need it too.
+    raised: CowMap<ShardIndex, Resources>,
     /// The unfinished tasks whose program has already run.
     histories: CowMap<ShardIndex, TaskHistory>,
     /// The first and the last task of each lease that has several.
@@ -169,6 +113,10 @@ impl JobWork {
     /// Returns what the next attempt at a shard demands of its agent.
     pub fn demand<'j>(&self, job: &'j Job, shard: ShardIndex) -> Cow<'j, Demand> {
         let mut demand = job.demand(shard);
+        if let Some(raised) = self.raised.get(&shard) {
+            let required = &mut demand.to_mut().required;
+            (required.mem_bytes_min, required.scratch_bytes_min) = (raised.memory_bytes, raised.scratch_bytes);
+        }
         if self.retry(shard).is_some_and(Retry::is_suspect) {
             demand.to_mut().sharing = Sharing::Exclusive;
         }
@@ -176,6 +124,11 @@ impl JobWork {
             demand.to_mut().required.mem_bytes_min = bytes;
         }
         demand
+    }
+
+    /// Returns whether a shard reserves more than its kind's estimate.
+    pub(crate) fn is_raised(&self, shard: ShardIndex) -> bool {
+        self.raised.contains(&shard)
     }
 
     /// Returns the next shard that is waiting for an agent.
@@ -353,8 +306,14 @@ impl Scheduler {
     pub(crate) fn restart(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
         self.unaccept(id, shards);
         self.work_mut(id).excused.retain(|shard, _| !shards.contains(*shard));
+        self.work_mut(id).raised.retain(|shard, _| !shards.contains(*shard));
         self.speculation.forget_shards(id, shards);
         self.queue_shards(id, job, &shards.0, origin);
+    }
+
+    /// Sets what further attempts at a shard reserve.
+    pub(crate) fn raise(&mut self, id: JobId, shard: ShardIndex, resources: Resources) {
+        self.work_mut(id).raised.insert(shard, resources);
     }
 
     /// Withdraws the acceptance of results.
@@ -376,7 +335,10 @@ impl Scheduler {
         let failure_count = e.attempt.saturating_sub(work.task_history(e.shards.0[0].first).stop_count);
         let wait_ms = match e.reason {
             // The shard is not at fault, so another agent may start at once.
-            RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::OutOfMemory => 0,
+            RequeueReason::Revoked
+            | RequeueReason::Voided
+            | RequeueReason::OutOfMemory
+            | RequeueReason::Underestimated => 0,
             reason if reason.is_planned_stop() => 0,
             _ => (BACKOFF_MS << failure_count.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
         };
@@ -392,7 +354,7 @@ impl Scheduler {
             match e.reason {
                 // A lost agent may have the shard again when it returns.
                 RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
-                RequeueReason::OutOfMemory | RequeueReason::HandedBack => {}
+                RequeueReason::OutOfMemory | RequeueReason::Underestimated | RequeueReason::HandedBack => {}
                 reason if reason.is_planned_stop() => work.histories.get_or_default(shard).stop_count += 1,
                 _ => remember(&mut retry.avoid, agent),
             }
@@ -475,13 +437,4 @@ impl Scheduler {
     fn work_mut(&mut self, id: JobId) -> &mut JobWork {
         self.work.get_mut(&id).expect("the job is open and admitted")
     }
-}
-
-/// Returns whether an attempt that ended for this reason does not count against the shard's limit of attempts.
-pub(crate) fn is_excused(reason: RequeueReason) -> bool {
-    matches!(
-        reason,
-        RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull | RequeueReason::HandedBack
-    ) || reason.follows_result()
-        || reason.is_planned_stop()
 }

@@ -120,7 +120,9 @@ impl Scheduler {
             let ahead = ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
             let slots = u64::from(self.workers[agent].slots().unwrap_or(1));
             let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / slots;
-            let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN);
+            // The agent has a say in its own bandwidth, hence the limit.
+            let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS.0);
+            let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
             own_ms
                 .saturating_mul(SPOT_CHECK_GROWTH.saturating_pow(overruns))
                 .max(queue_ms.saturating_mul(SPOT_CHECK_FACTOR))

@@ -11,6 +11,7 @@ impl Tenants {
         let scope = match &fact.event {
             // The hub itself records a job's intermediate blobs.
             Event::BlobRecorded(e) if e.job.is_some() => None,
+            Event::BlobRecorded(e) if e.is_private => Some(Scope::JobsWrite),
             // A node creates an admin key for whoever can write to its data directory.
             Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
             // It also deletes what has expired.

@@ -33,6 +33,8 @@ pub struct Blob {
     /// Whether it has ever been uploaded implicitly, and whether the latest such upload still waits for a job.
     pub is_implicit: bool,
     pub is_unclaimed: bool,
+    /// See [`BlobRecorded::is_private`].
+    pub is_private: bool,
     /// The number of finished jobs that hold the blob.
     pub finished_count: u64,
     /// When the blob was last stored, or a job that used it finished. An upload's retention period starts here.
@@ -45,7 +47,7 @@ pub struct Blob {
 impl Blob {
     /// Returns whether clients can see the blob. They cannot see what a job writes until it has finished.
     pub fn is_visible(&self) -> bool {
-        self.is_uploaded || self.is_implicit || self.finished_count > 0
+        !self.is_private && (self.is_uploaded || self.is_implicit || self.finished_count > 0)
     }
 }
 
@@ -100,6 +102,11 @@ impl Blobs {
     /// Returns a blob if the project's clients can see it.
     pub fn visible(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.get(project, digest).filter(|blob| blob.is_visible())
+    }
+
+    /// Returns a blob that is visible or private. The node that takes a request keeps clients from naming a private one.
+    pub(crate) fn usable(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
+        self.get(project, digest).filter(|blob| blob.is_visible() || blob.is_private)
     }
 
     /// Returns the size of a blob in bytes, if any project has it.
@@ -243,6 +250,7 @@ impl Blobs {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
             blob.is_implicit |= e.is_implicit;
             blob.is_unclaimed |= e.is_implicit;
+            blob.is_private |= e.is_private;
             blob.used_at = now.at;
             // A job must not rename a client's file just because its output has the same contents.
             if e.job.is_none() || blob.name.is_none() {
@@ -304,7 +312,7 @@ impl Blobs {
         self.update(project, digest, |blob| (blob.is_uploaded, blob.is_unclaimed) = (false, false));
     }
 
-    fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
+    pub(crate) fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
         self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
     }
 

@@ -14,6 +14,7 @@ pub(crate) use spot_checks::Candidate;
 pub use spot_checks::{SignedResult, SpotCheck, SpotChecks};
 pub use trust::{Reputation, Trust, TrustLevelChange};
 
+use crate::adapter::Reliance;
 use crate::agents::Agent;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -38,6 +39,12 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
         Some(Verify::Redundant { percent }) => percent.into(),
         Some(Verify::Quorum { copies, .. }) => 100 * u32::from(copies - 1),
     }
+}
+
+/// Returns the spot checks in the quote for a stage: those that its client ordered, and one of each decisive result.
+pub fn quoted_checks_percent(verify: Option<Verify>, reliance: Reliance) -> u32 {
+    let is_confirmed = reliance == Reliance::Decisive && verify != Some(Verify::None);
+    ordered_checks_percent(verify).max(if is_confirmed { 100 } else { 0 })
 }
 
 /// Returns how many different providers have to compute each shard, or `None` if any agents will do.
@@ -168,10 +175,10 @@ impl Verification {
     }
 
     /// Fixes the tally of a job that succeeded, and drops the rest of its state.
-    pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32) {
+    pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32, is_unconfirmed: bool) {
         let mut checks = self.of_job(id);
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);
-        checks.provider_count = provider_count;
+        (checks.provider_count, checks.is_unconfirmed) = (provider_count, is_unconfirmed);
         // Checks elsewhere say nothing about a kind whose results may legitimately differ.
         if job.is_reproducible || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;

@@ -45,6 +45,8 @@ pub struct JobChecks {
     pub recent: RecentChecks,
     /// The number of providers whose agents computed the result. Set when the job succeeds.
     pub provider_count: u32,
+    /// Whether a decisive result rests on the word of one provider that is not an anchor. Set when the job succeeds.
+    pub is_unconfirmed: bool,
 }
 
 impl JobChecks {
@@ -56,7 +58,8 @@ impl JobChecks {
     pub fn assurance(&self, job: &Job) -> (&'static str, String) {
         let verify = job.submitted.verify;
         let all_missed = self.confirmed_count == 0 && self.missed_count > 0;
-        if verify == Some(Verify::None) || self.recent.count == 0 || all_missed {
+        let has_evidence = self.recent.count > 0 || job.is_critical();
+        if verify == Some(Verify::None) || !has_evidence || all_missed || self.is_unconfirmed {
             return ("none", "1".into());
         }
         let assurance = match verify {

@@ -29,11 +29,13 @@ pub(crate) struct Candidate {
     pub result: SignedResult,
     /// The shard's last attempt number. Numbers are never reused, so an old response cannot pass for a new one.
     pub last_attempt: AttemptNumber,
+    /// See [`SpotCheck::is_required`].
+    pub is_required: bool,
 }
 
 impl From<SignedResult> for Candidate {
     fn from(result: SignedResult) -> Candidate {
-        Candidate { result, last_attempt: result.lease.attempt }
+        Candidate { result, last_attempt: result.lease.attempt, is_required: false }
     }
 }
 
@@ -56,7 +58,10 @@ pub struct SpotCheck {
     pub answers: Vec<SignedResult>,
     /// The shard's last attempt number.
     pub attempt: AttemptNumber,
-    /// The agents that were assigned the check. Only an anchor that did not respond is asked twice.
+    /// Whether only an anchor or another provider can confirm the result, and the job waits for one.
+    pub is_required: bool,
+    /// The agents that were assigned the check. An anchor that did not respond is asked twice, and so is any agent if
+    /// the check is required.
     pub asked: Vec<AgentId>,
     /// When it can be assigned, or `None` while an agent is working on it.
     pub ready_at: Option<Timestamp>,
@@ -76,9 +81,15 @@ impl SpotCheck {
         core::iter::once(&self.result).chain(&self.answers)
     }
 
-    /// Returns the number of agents that were asked and have not delivered a signed result.
+    /// Returns the number of assignments that have not led to a signed result.
     pub fn unanswered(&self) -> usize {
-        self.asked.iter().collect::<BTreeSet<_>>().len() - self.answers.len()
+        let asked = if self.is_required { self.asked.len() } else { BTreeSet::from_iter(&self.asked).len() };
+        asked - self.answers.len()
+    }
+
+    /// Returns what opens this check again.
+    pub(crate) fn candidate(&self) -> Candidate {
+        Candidate { result: self.result, last_attempt: self.attempt, is_required: self.is_required }
     }
 
     /// Returns the answers that match the result.
@@ -102,9 +113,12 @@ pub struct SpotChecks {
     waiting: CowMap<(Timestamp, JobId, ShardIndex), ()>,
     /// Results that a single agent confirmed, by that witness and in the order of confirmation.
     witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
+    /// Results that later work reads, until an outsider confirms them or they are doubted. Each also has an entry in
+    /// an accumulator, so the project's quota bounds them.
+    unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
 }
 
-impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed });
+impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfirmed });
 
 impl SpotChecks {
     pub fn get(&self, job: JobId, shard: ShardIndex) -> Option<&Arc<SpotCheck>> {
@@ -231,7 +245,22 @@ impl SpotChecks {
             self.waiting.remove(&(ready_at, job, shard));
         }
         *self.open_counts.get_or_default(check.result.agent) -= 1;
+        if let Some(unconfirmed) = self.unconfirmed.get_mut(&(job, shard)) {
+            unconfirmed.last_attempt = check.attempt;
+        }
         check
+    }
+
+    pub(crate) fn unconfirmed(&self, job: JobId) -> impl Iterator<Item = &SignedResult> {
+        self.unconfirmed.of(job).map(|(_, candidate)| &candidate.result)
+    }
+
+    pub(crate) fn add_unconfirmed(&mut self, result: SignedResult) {
+        self.unconfirmed.insert((result.lease.job, result.lease.shard), result.into());
+    }
+
+    pub(crate) fn take_unconfirmed(&mut self, job: JobId, shard: ShardIndex) -> Option<Candidate> {
+        self.unconfirmed.remove(&(job, shard))
     }
 
     /// Remembers a confirmed result that rests on a single witness, in case that witness is discredited later.
@@ -240,7 +269,7 @@ impl SpotChecks {
         let (Some(witness), None) = (witnesses.next(), witnesses.next()) else { return };
         let results = self.witnessed.get_or_default((check.result.lease.job, witness.agent));
         let next = results.last().map_or(0, |(last, _)| last + 1);
-        results.insert(next, Candidate { result: check.result, last_attempt: check.attempt });
+        results.insert(next, check.candidate());
         if results.len() > WITNESSED_MAX {
             results.pop_first();
         }
@@ -259,6 +288,11 @@ impl SpotChecks {
     pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
         for shard in self.of_job(job).map(|(shard, _)| shard).filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.close(job, shard);
+        }
+        for shard in
+            Vec::from_iter(self.unconfirmed(job).map(|result| result.lease.shard).filter(|shard| is_forgotten(*shard)))
+        {
+            self.take_unconfirmed(job, shard);
         }
         for (agent, sampler) in self.samplers.take_of(job) {
             if sampler.reservoir.is_none_or(|result| !is_forgotten(result.lease.shard)) {

@@ -85,11 +85,12 @@ pub struct Trust {
     suspensions: CowMap<ProviderId, EventIndex>,
     /// These outlive their agents, because a finished job is flagged by them however old it is.
     verdicts: CowMap<AgentId, EventIndex>,
-    /// Shards that decide whether an agent with many failures is to blame, mapped to that agent.
+    /// Shards that decide whether an agent is to blame for many failures or for an invalid result, mapped to that agent
+    /// and the reason to quarantine it.
     ///
     /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
     /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
-    probes: CowMap<(JobId, ShardIndex), AgentId>,
+    probes: CowMap<(JobId, ShardIndex), (AgentId, TrustReason)>,
 }
 
 impl_root!(Trust { reputations, strikes, suspensions, verdicts, probes });
@@ -212,8 +213,13 @@ impl Trust {
         let reputation = self.reputation_mut(id);
         reputation.failures_in_row = reputation.failures_in_row.saturating_add(1);
         if reputation.failures_in_row.is_multiple_of(probe_after) {
-            self.probes.insert(shard, id);
+            self.probes.get_or_insert_with(shard, || (id, TrustReason::Failing));
         }
+    }
+
+    /// Makes a probe of a shard whose result failed the structural checks.
+    pub(crate) fn record_invalid_result(&mut self, id: AgentId, shard: (JobId, ShardIndex)) {
+        self.probes.insert(shard, (id, TrustReason::InvalidResult));
     }
 
     pub(crate) fn record_success(&mut self, id: AgentId) {
@@ -223,7 +229,7 @@ impl Trust {
     }
 
     /// Records that a shard can be computed. If it was a probe, returns the agent that failed it.
-    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex) -> Option<AgentId> {
+    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex) -> Option<(AgentId, TrustReason)> {
         self.probes.remove(&(job, shard))
     }
 

@@ -66,7 +66,8 @@ pub struct EventMetadata {
     pub entries: Vec<Entry>,
 }
 
-/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`.
+/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`
+/// and `wait_ends_at`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchContext {
     salt: [u8; 32],
@@ -75,6 +76,8 @@ pub(crate) struct BatchContext {
     pub metadata: EventMetadata,
     /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
     pub has_backlog: bool,
+    /// When the last decisions stop waiting for an absent agent. Like `has_backlog`, it only wakes the leader.
+    pub wait_ends_at: Option<Timestamp>,
 
     /// Results that have no outcome yet, as agent and chain position, in order of arrival.
     pub undecided: VecDeque<(AgentId, u64)>,
@@ -115,7 +118,7 @@ pub(crate) struct BatchContext {
     /// Agents that forfeit their holdback, with the verdicts.
     pub forfeits: VecDeque<(AgentId, EventIndex)>,
     /// Agents that failed a probe, with the events that showed that the shard can be computed.
-    pub failing: BTreeMap<AgentId, EventIndex>,
+    pub failing: BTreeMap<AgentId, (EventIndex, TrustReason)>,
     /// Agents of suspended providers that have just connected, with their `agent.joined` events.
     pub arrivals: BTreeMap<AgentId, EventIndex>,
     pub trust_requests: Vec<(EventIndex, TrustLevelRequested)>,

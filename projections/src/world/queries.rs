@@ -121,10 +121,11 @@ impl World {
 
     /// Returns what is known about a job's shards before any are planned. `consent` comes from its adapter's policy.
     pub fn demand_of(&self, job: &JobSubmitted, consent: Option<Consent>) -> Demand {
-        let consent = consent.map(|Consent { network }| ConsentNeeded {
+        let consent = consent.map(|Consent { network, secrets }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
             network,
+            secrets,
         });
         Demand { consent, ..Demand::of_job(job) }
     }

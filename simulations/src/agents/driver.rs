@@ -56,8 +56,9 @@ pub(crate) async fn run(mut agent: SimAgent) {
 async fn run_sessions(agent: SimAgent) {
     let (id, slots, identity, network) = (agent.id, agent.slots, agent.identity.clone(), agent.network.clone());
     let (number, is_faulty) = (agent.number, agent.behaviour.repeats_messages());
-    let host = SimHost::new(agent, capabilities().resources(slots));
-    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities());
+    let host = SimHost::new(agent, capabilities(slots).resources(slots));
+    let mut state =
+        AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities(slots));
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let rng = &mut state.host.agent.rng;
@@ -107,19 +108,25 @@ async fn open_second_sessions(
         let Ok(connection) = network.dial(number, node, None).await else { continue };
         let Ok((mut send, mut recv)) = connection.open_stream().await else { continue };
         trace.count_fault("second session opened");
-        let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(slots, capabilities()));
+        let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(slots, capabilities(slots)));
         if send.write_all(&frame::encode(&hello)).await.is_ok() {
             let _ = tokio::time::timeout(Duration::from_millis(200), recv.read()).await;
         }
     }
 }
 
-fn capabilities() -> Capabilities {
+fn capabilities(slots: u32) -> Capabilities {
     Capabilities {
         cpu_class: "avx2".into(),
         mem_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
-        commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
+        commands: CommandConsent {
+            projects: vec![PROJECT.to_string()],
+            secrets: Vec::from_iter(
+                (slots == crate::plan::AGENT_SLOTS_MAX).then(|| (PROJECT.to_string(), "TOKEN".into())),
+            ),
+            ..CommandConsent::default()
+        },
         ..Capabilities::default()
     }
 }

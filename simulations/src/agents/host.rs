@@ -84,7 +84,8 @@ impl SimHost {
                 .map_or_else(|| work::duration_ms(&assign.kind, &assign.payload), |result| result.duration_ms);
             let honest_ms = long_shards.map_or(estimate_ms, |long_shards| long_shards.run_time_ms(estimate_ms));
             let duration_ms = behaviour.duration_ms(honest_ms, *released.borrow(), rng);
-            let duration_ms = duration_ms.or_else(|| program::result(&assign).map(|_| STALLED_TASK_MS));
+            let stalled_ms = if *released.borrow() { honest_ms } else { STALLED_TASK_MS };
+            let duration_ms = duration_ms.or_else(|| program::result(&assign).map(|_| stalled_ms));
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
@@ -163,6 +164,14 @@ impl SimHost {
 
 impl Host for SimHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        // The estimate for some shards is too low.
+        let (job, too_little) = (assign.lease.job.0, 1..crate::plan::AGENT_MEMORY_BYTES / 4);
+        if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {
+            return Some(AttemptOutcome::Failed {
+                code: forge_event::ShardReportedFailed::OUT_OF_MEMORY.into(),
+                detail: String::new(),
+            });
+        }
         let (agent, start_number, lease) = (self.agent.number, self.start_number, assign.lease);
         self.observe(&Observation::Computed { agent, start_number, lease });
         self.agent.trace.note(Kind::Computed, agent, lease.job.0, &lease.shard.to_le_bytes());
@@ -174,7 +183,7 @@ impl Host for SimHost {
     }
 
     fn cancel(&mut self, lease: LeaseId) {
-        self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task).map(|_| lease));
+        self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task.as_ref()).map(|_| lease));
         self.queue.withdraw(lease);
         self.stop(lease);
         self.start_waiting();

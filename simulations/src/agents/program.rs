@@ -10,7 +10,7 @@ const SHORT_MS_MAX: u64 = 2;
 
 /// Returns the result of an attempt, or `None` if its shard is not a task.
 pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
-    let (terms, lease) = (assign.task?, assign.lease);
+    let (terms, lease) = (assign.task.as_ref()?, assign.lease);
     let rng_of = |task: u32| SimRng::of(lease.job.0, &format!("task {task}.{}", lease.attempt));
     let outcome = |rng: &mut SimRng, rarity| match rng.below(rarity) {
         0 => Outcome::Exited(1),

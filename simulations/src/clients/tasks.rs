@@ -48,6 +48,9 @@ impl Client {
         };
         (spec["seed"], spec["retries"], spec["time_limit"]) =
             (number.into(), (*rng.pick(&[0, 1, 3, 3])).into(), (*rng.pick(&["6s", "1h"])).into());
+        if number % 4 == 3 {
+            spec["secrets"] = json!(["TOKEN"]);
+        }
         let mut job = submission(kind, &spec, None);
         // From a few seconds of one core, to more than the job needs.
         let limits =

@@ -39,6 +39,7 @@ impl Quote {
             Some(Verify::Redundant { percent }) => 100 + u128::from(percent),
             Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies),
         };
+        let percent = if plan.shard_count == 1 && *verify != Some(Verify::None) { percent.max(200) } else { percent };
         self.stages.insert(e.stage, self.price.of_stage(&adapter.shard_costs(spec, &plan)) * percent / 100);
         self.total = self.total.max(self.stages.values().sum());
     }

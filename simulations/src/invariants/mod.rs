@@ -6,6 +6,7 @@ pub mod batch_is_reproducible;
 mod chain_intact;
 mod charges_within_quote;
 mod credits_paid_once;
+pub mod decisive_results_are_confirmed;
 mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
@@ -32,6 +33,7 @@ mod resources_within_capacity;
 mod result_matches_oracle;
 mod retired_jobs_leave_no_trace;
 mod rolled_back_node_is_repaired;
+pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
 mod votes_are_kept;
 
@@ -118,6 +120,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(acknowledged_not_lost::AcknowledgedNotLost::default()),
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
+        Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
         Box::new(ledger_zero::LedgerZero),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),

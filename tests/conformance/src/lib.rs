@@ -8,7 +8,9 @@ pub use memory_blobs::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
+use forge_projections::adapter::{
+    Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer, Reliance,
+};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::fmt;
@@ -295,7 +297,9 @@ impl TestJob<'_> {
             flipped_count += 1;
             flagged += u32::from(bits(&flipped) != 0);
         }
-        assert!(flagged * 2 >= flipped_count, "only {flagged} of {flipped_count} bit flips were detected");
+        // A few plain numbers have no structure to check. Another provider has to confirm them instead.
+        let is_plain = result.len() < 32 && self.adapter.reliance(spec, &plan.body) == Reliance::Decisive;
+        assert!(is_plain || flagged * 2 >= flipped_count, "only {flagged} of {flipped_count} bit flips were detected");
     }
 
     fn arbitrary_bytes_never_panic(&self, spec: &[u8], plan: &Plan) {

@@ -157,7 +157,7 @@ async fn signed_urls_redirect_to_the_store(store: &S3Server, client: &Client, bl
     }
     // A client that opts in is redirected to the store.
     let sent = client.send(Method::GET, &format!("/v1/blobs/{digest}"), &[("forge-direct", "1")], None).await;
-    let stored = get(&sent.is(307).header("location").expect("a URL").to_owned()).await;
+    let stored = get(sent.is(307).header("location").expect("a URL")).await;
     assert_eq!(stored.bytes().await.expect("a body"), blob.to_vec());
 }
 

@@ -41,7 +41,7 @@ impl Browser {
 
     /// Selects a project in this session.
     fn with_project(self, project: &str) -> Browser {
-        let name = self.cookie.split('=').next().unwrap_or_default().replace("key", "project");
+        let name = format!("forge-project-{}", self.cookie.split('-').nth(2).expect("the cookie names its cluster"));
         Browser { cookie: format!("{}; {name}={project}", self.cookie), ..self }
     }
 
@@ -277,4 +277,16 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     assert!(page.contains(";name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);
+}
+
+#[tokio::test]
+async fn logging_out_ends_that_session_only() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let (browser, other) = (Browser::log_in(&client).await, Browser::log_in(&client).await);
+    assert_eq!(browser.get("/jobs").await.status, 200);
+    browser.send(Method::POST, "/logout", &[("sec-fetch-site", "same-origin")], "").await;
+    // It still sends the cookie, as someone with a copy would.
+    assert_ne!(browser.get("/jobs").await.status, 200);
+    assert_eq!(other.get("/jobs").await.status, 200);
 }

@@ -28,7 +28,7 @@ impl Stop {
 
 impl<F: Into<Fault>> From<F> for Stop {
     fn from(fault: F) -> Stop {
-        let Fault { code, detail } = fault.into();
+        let Fault { code, detail, .. } = fault.into();
         if code == Stop::CANCELLED { Stop::Cancelled } else { Stop::Failed { code, detail } }
     }
 }

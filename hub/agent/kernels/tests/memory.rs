@@ -169,9 +169,7 @@ fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
     }
     assert!((1..=16).contains(&sampled), "{sampled} of {} tiles were sampled", plan.shard_count);
     let stages = [FinishedStage { plan: &plan.body, shard_count: plan.shard_count, accumulator: accumulator.as_ref() }];
-    let closing = adapter.plan(&JobProgress { spec, stages: &stages }, PlanHints::default(), &hub).expect("a plan");
-    assert!(closing.last && closing.shard_count == 1 && adapter.shard_blobs(spec, &closing.body, 0).is_empty());
-    let stages = [stages[0], FinishedStage { plan: &closing.body, shard_count: 1, ..stages[0] }];
+    assert!(plan.last);
     adapter.reduce(&JobProgress { spec, stages: &stages }, &hub).expect("the job has a result");
     // A, B, the tiles, the output and a few headers.
     assert!(hub.read.get() <= 4 * 8 * SIDE * SIDE + 1024, "read {} bytes", hub.read.get());

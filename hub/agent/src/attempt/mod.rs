@@ -10,6 +10,7 @@
 //! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
 
 mod log;
+pub(crate) mod mask;
 mod shutdown;
 
 pub use forge_protocol::log::Stream;
@@ -138,8 +139,8 @@ impl Attempt {
     }
 
     /// Returns `None` unless the shard is a task.
-    pub fn terms(&self) -> Option<TaskTerms> {
-        self.terms
+    pub fn terms(&self) -> Option<&TaskTerms> {
+        self.terms.as_ref()
     }
 
     fn course(&self) -> MutexGuard<'_, Course> {
@@ -202,7 +203,7 @@ impl Attempt {
     /// Returns what to report about a task.
     pub(crate) fn status(&self) -> Option<AttemptStatus> {
         let (terms, course, now) = (
-            self.terms.filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?,
+            self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?,
             *self.course(),
             Instant::now(),
         );

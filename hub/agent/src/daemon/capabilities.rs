@@ -25,7 +25,8 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
 pub fn detect(config: &AgentConfig) -> Capabilities {
     let isolation = config.task_sandbox().map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());
-    let commands = offered_commands(&config.commands, isolation);
+    let commands =
+        offered_commands(&CommandConsent { secrets: config.secrets.names(), ..config.commands.clone() }, isolation);
     let pythons = if commands.projects.is_empty() { Vec::new() } else { interpreters::software(&config.pythons) };
     Capabilities {
         host: config.host.clone(),
@@ -69,7 +70,7 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
         );
         return CommandConsent::default();
     }
-    CommandConsent { projects, network, unconfined }
+    CommandConsent { projects, network, unconfined, secrets: allowed.secrets.clone() }
 }
 
 /// Lists the installed tools that built-in executors use: `ffmpeg`, its version (`ffmpeg-5.1`) and its build
@@ -105,7 +106,7 @@ mod tests {
     #[test]
     fn commands_are_offered_without_confinement_only_on_request() {
         let offered = |unconfined, isolation| {
-            let allowed = CommandConsent { projects: vec!["ocean".into()], network: false, unconfined };
+            let allowed = CommandConsent { projects: vec!["ocean".into()], unconfined, ..CommandConsent::default() };
             let offered = offered_commands(&allowed, isolation);
             (!offered.projects.is_empty()).then_some(offered.unconfined)
         };

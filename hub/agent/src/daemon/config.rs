@@ -40,6 +40,8 @@ pub struct AgentConfig {
     pub gpu: Option<String>,
     /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
     pub software: Vec<String>,
+    /// What tasks can ask for. Their names replace those in `commands`.
+    pub secrets: crate::executors::Secrets,
     pub registry: Registry,
     /// Minimum time between checkpoints. If the agent is lost, another one resumes from the last checkpoint.
     pub checkpoint_interval: Duration,
@@ -68,6 +70,7 @@ impl AgentConfig {
             region: String::new(),
             gpu: None,
             software: Vec::new(),
+            secrets: Default::default(),
             registry: Registry::standard(),
             checkpoint_interval: CHECKPOINT_INTERVAL,
             time_left: None,
@@ -83,6 +86,7 @@ impl AgentConfig {
             cache_bytes: self.cache_bytes(),
             gpu: self.gpu.clone(),
             allows_network: self.commands.network,
+            secrets: self.secrets.clone(),
             launcher: self.launcher.clone(),
             pythons: self.pythons.clone(),
         }

@@ -9,8 +9,10 @@ mod idle;
 pub mod null;
 pub mod python;
 mod registry;
+mod secrets;
 
 pub use registry::{Executor, Registry};
+pub use secrets::Secrets;
 
 use crate::machine::disk;
 use crate::runner::{self, Sandbox};
@@ -46,6 +48,7 @@ pub struct TaskConfig {
     pub(crate) cache_bytes: u64,
     pub(crate) gpu: Option<String>,
     pub(crate) allows_network: bool,
+    pub(crate) secrets: Secrets,
     pub(crate) launcher: Vec<String>,
     pub(crate) pythons: Vec<Python>,
 }

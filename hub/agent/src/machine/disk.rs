@@ -56,6 +56,12 @@ pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
     let Ok(known) = fs::metadata(folder) else {
         return DirBuilder::new().recursive(true).mode(0o700).create(folder);
     };
+    let owner = std::os::unix::fs::MetadataExt::uid(&known);
+    if ![0, rustix::process::geteuid().as_raw()].contains(&owner) {
+        let detail =
+            format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, detail));
+    }
     let mode = known.permissions().mode();
     // Directories with the sticky bit, such as /tmp, are shared on purpose.
     if mode & 0o077 != 0 && mode & 0o1000 == 0 {

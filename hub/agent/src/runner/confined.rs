@@ -50,6 +50,7 @@ fn confine(profile: &Profile) -> io::Result<()> {
             let _ = setrlimit(resource, Rlimit { current: limit, maximum: limit });
         }
     }
+    profile.cgroup.iter().try_for_each(super::cgroup::Cgroup::enter)?;
     platform::confine(profile)?;
     if getuid().is_root() || geteuid().is_root() {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));

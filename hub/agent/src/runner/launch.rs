@@ -91,7 +91,14 @@ impl Sandbox {
         let own: &[String] = if let Action::Exec(program) = &action { &program.readable } else { &[] };
         let readable = readable::resolve(own.iter().map(PathBuf::from));
         let input_inodes = scratch.blob_inodes();
-        let profile = Profile { isolation: self.isolation, limits, readable, input_inodes, commands: None };
+        let profile = Profile {
+            isolation: self.isolation,
+            limits,
+            readable,
+            input_inodes,
+            commands: None,
+            cgroup: super::cgroup::Cgroup::new(limits),
+        };
         let files = [scratch.create(STDOUT)?, scratch.create(LOG)?];
         let mut runner = Runner::start(&self.program, scratch.base(), &profile, Some(files), &mut tick)?;
         let order = Order { action, input_bytes: 0, is_worker: false };

@@ -49,11 +49,13 @@ pub struct Profile {
     pub input_inodes: BTreeSet<u64>,
     /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF-4 reader do.
     pub commands: Option<CommandProfile>,
+    pub cgroup: Option<super::cgroup::Cgroup>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CommandProfile {
     pub has_network: bool,
+    pub is_installer: bool,
     /// Further devices that tasks may read and write.
     pub devices: Vec<String>,
     /// The read-only files and directories in [`WORK`].

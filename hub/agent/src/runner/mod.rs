@@ -14,7 +14,9 @@
 //! task, a `Workspace` keeps one for the commands of a job, and a `Worker` is a single task that serves many requests.
 //! The operating guide describes what each [`Isolation`] level guarantees.
 
+mod cgroup;
 mod confined;
+mod held;
 mod input_space;
 mod launch;
 mod message;
@@ -86,6 +88,8 @@ pub fn sandbox(folder: &Path) -> Result<&'static Sandbox, Stop> {
 }
 
 fn probe(program: &Path, folder: &Path) -> Result<Sandbox, String> {
+    // This has to come before the first child process.
+    cgroup::parent();
     let mut reasons: Vec<String> = Vec::new();
     for isolation in Isolation::ALL {
         let sandbox = Sandbox::new(program, isolation);

@@ -1,5 +1,7 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
+use super::cgroup::Cgroup;
+use super::held::{Held, HeldMemory};
 use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
@@ -33,6 +35,7 @@ pub fn main() -> io::Result<()> {
     };
     let served = confined.serve(&agent);
     confined.kill();
+    confined.profile.cgroup.iter().for_each(Cgroup::remove);
     if !cfg!(target_os = "linux") {
         // Descendants cannot be listed here, but most of them are in this process's group.
         let _ = kill_process_group(getpid(), Signal::KILL);
@@ -50,6 +53,8 @@ struct Confined {
     pid: Pid,
     socket: UnixStream,
     profile: Profile,
+    /// The free disk space when the current task started.
+    free_bytes: u64,
     /// The CPU time that has been reported.
     cpu_time: Duration,
     is_reaped: bool,
@@ -80,6 +85,7 @@ impl Confined {
             pid,
             socket,
             profile,
+            free_bytes: 0,
             cpu_time: Duration::ZERO,
             is_reaped: false,
             is_signalled: message::catch_sigterm()?,
@@ -104,11 +110,13 @@ impl Confined {
     fn run(&mut self, order: &Order, channel: Option<OwnedFd>, agent: &UnixStream) -> io::Result<Report> {
         let start = Instant::now();
         self.is_signalled.store(false, Ordering::Relaxed);
+        self.free_bytes = usage::free_bytes();
         message::send_order(&self.socket, order, channel)?;
         let mut peak_memory_bytes = 0;
         let Report { end, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
         let duration = start.elapsed();
-        let is_reusable = is_reusable && self.stopping.is_none();
+        let is_out_of_memory = self.is_out_of_memory();
+        let is_reusable = is_reusable && self.stopping.is_none() && !is_out_of_memory;
         let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
         let cpu_time = self.unreported(total);
         if !is_reusable {
@@ -116,11 +124,19 @@ impl Confined {
         }
         let end = match end {
             _ if self.stopping.is_some_and(|stopping| stopping.is_timeout) => End::TimeExceeded,
+            _ if is_out_of_memory => {
+                peak_memory_bytes = peak_memory_bytes.max(self.profile.limits.memory_bytes.unwrap_or(0));
+                End::MemoryExceeded
+            }
             End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::ScratchExceeded,
-            End::Exited(_) if self.exceeds_scratch(order) => End::ScratchExceeded,
+            End::Exited(_) if self.exceeds_scratch(order, &Held::default()) => End::ScratchExceeded,
             end => end,
         };
         Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_interrupted: self.is_interrupted(), is_reusable })
+    }
+
+    fn is_out_of_memory(&self) -> bool {
+        self.profile.cgroup.as_ref().is_some_and(Cgroup::is_out_of_memory)
     }
 
     fn is_interrupted(&self) -> bool {
@@ -160,6 +176,7 @@ impl Confined {
         // A worker's files are checked with each sample if that is cheap, so that the call that wrote them is blamed.
         let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
         let (mut scratch_due, mut interval) = (start + scratch_interval, INTERVAL);
+        let mut held_memory = HeldMemory::default();
         loop {
             let timeout = if order.is_worker && self.stopping.is_none() { SLOW_INTERVAL_MAX } else { interval };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
@@ -177,9 +194,10 @@ impl Confined {
                 self.terminate(time_max, false);
             }
             let sampled = Instant::now();
-            *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid));
+            *peak_memory_bytes =
+                usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid), held_memory);
             interval = sample_interval(sampled.elapsed());
-            if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) {
+            if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
             if start.elapsed() > limits.time {
@@ -190,7 +208,12 @@ impl Confined {
             }
             let walked = Instant::now();
             if walked > scratch_due {
-                if self.exceeds_scratch(order) {
+                let held = Held::scan(
+                    usage::descendants().into_iter().filter(|pid| *pid != self.pid),
+                    &self.profile.input_inodes,
+                );
+                held_memory = held.memory();
+                if self.exceeds_scratch(order, &held) {
                     return Ok(Report::new(End::ScratchExceeded, false));
                 }
                 scratch_due = walked + scratch_interval.max(walked.elapsed() * SAMPLE_COST_FACTOR);
@@ -203,10 +226,13 @@ impl Confined {
         }
     }
 
-    fn exceeds_scratch(&self, order: &Order) -> bool {
+    fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
+        let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
         let Profile { limits, input_inodes, .. } = &self.profile;
-        let exceeds =
-            |limit: u64| usage::disk_bytes(&[WORK, HOME, TMP], input_inodes) > limit.saturating_add(order.input_bytes);
+        let exceeds = |limit: u64| {
+            held.disk_bytes(usage::disk_bytes(&[WORK, HOME, TMP], input_inodes), lost_bytes)
+                > limit.saturating_add(order.input_bytes)
+        };
         limits.scratch_bytes.is_some_and(exceeds)
     }
 

@@ -1,6 +1,6 @@
 //! Measures what the descendants of this process use.
 //!
-//! Memory is sampled, because cgroups are rarely delegated to an agent and `RLIMIT_AS` breaks programs that reserve
+//! Memory is sampled, because many agents have no cgroups and `RLIMIT_AS` breaks programs that reserve
 //! address space without using it.
 
 use rustix::process::{Pid, getpid};
@@ -27,7 +27,7 @@ const ENTRIES_MAX: usize = 4 * forge_adapters::command::TREE_ENTRIES_MAX;
 const PROC_FILE_BYTES: usize = 4096;
 
 /// Reads a file in `/proc`. It claims to be empty, so `fs::read` would take it in many small parts.
-fn read_proc(path: impl AsRef<Path>) -> Option<String> {
+pub fn read_proc(path: impl AsRef<Path>) -> Option<String> {
     let mut bytes = Vec::with_capacity(PROC_FILE_BYTES);
     fs::File::open(path).ok()?.take(u64::MAX).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -50,13 +50,14 @@ pub fn descendants() -> Vec<Pid> {
 /// Returns the memory that all descendants use, or `peak_bytes` if that is more.
 ///
 /// The files in the `/dev/shm` of `mounter` count as shared memory, whether or not they are mapped.
-pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>) -> u64 {
+pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>, held: super::held::HeldMemory) -> u64 {
     let files = mounter.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
     let file_bytes = files.map_or(0, |files| (files.f_blocks - files.f_bfree) * files.f_frsize);
     let total = |processes: &[Pid], of_process: &dyn Fn(Pid) -> Option<[u64; 2]>| {
         let add = |sum: [u64; 2], own: [u64; 2]| [sum[0] + own[0], sum[1] + own[1]];
         let [private, shared] = processes.iter().filter_map(|pid| of_process(*pid)).fold([0, 0], add);
-        processes.len() as u64 * PROCESS_BYTES + private + shared.max(file_bytes)
+        (processes.len() as u64 * PROCESS_BYTES + private + held.kernel_bytes)
+            .saturating_add(shared.max(file_bytes.saturating_add(held.shared_bytes)))
     };
     let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
     let processes = descendants();
@@ -110,6 +111,7 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
 /// `u64::MAX` if a task has made that impossible to measure.
 pub fn disk_bytes(folders: &[&str], excluded: &BTreeSet<u64>) -> u64 {
     let (mut folders, mut bytes, mut count) = (Vec::from_iter(folders.iter().map(PathBuf::from)), 0u64, 0);
+    let mut linked = BTreeSet::new();
     while let Some(folder) = folders.pop() {
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
@@ -125,8 +127,16 @@ pub fn disk_bytes(folders: &[&str], excluded: &BTreeSet<u64>) -> u64 {
             if file.is_dir() {
                 folders.push(entry.path());
             }
-            bytes = bytes.saturating_add(file.len().max(file.blocks() * 512)).saturating_add(ENTRY_BYTES);
+            let is_new = file.nlink() == 1 || linked.insert(file.ino());
+            bytes = bytes
+                .saturating_add(if is_new { file.len().max(file.blocks() * 512) } else { 0 })
+                .saturating_add(ENTRY_BYTES);
         }
     }
     bytes
+}
+
+/// Returns the free space on the file system of the working directory.
+pub fn free_bytes() -> u64 {
+    rustix::fs::statvfs(".").map_or(0, |disk| disk.f_bfree * disk.f_frsize)
 }

@@ -35,6 +35,8 @@ pub struct Access {
     pub readable: Vec<PathBuf>,
     pub devices: Vec<String>,
     pub has_network: bool,
+    /// Whether they are the agent's own package installer, which has to make files executable at any isolation level.
+    pub is_installer: bool,
 }
 
 /// The inputs that all tasks of a workspace have.
@@ -99,14 +101,21 @@ impl Workspace {
         let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
         let work = home.and(tmp).and(work).map_err(unwritable)?;
 
-        let Access { mut readable, devices, has_network } = access;
+        let Access { mut readable, devices, has_network, is_installer } = access;
         readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
         readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
         let readable = readable::resolve(readable.into_iter());
         let mut workspace = Workspace {
             runner: None,
             sandbox: sandbox.clone(),
-            profile: Profile { isolation, limits, readable, input_inodes: BTreeSet::new(), commands: None },
+            profile: Profile {
+                isolation,
+                limits,
+                readable,
+                input_inodes: BTreeSet::new(),
+                commands: None,
+                cgroup: super::cgroup::Cgroup::new(limits),
+            },
             snapshots: Vec::new(),
             sealed_inputs: BTreeMap::new(),
             own_inputs: BTreeMap::new(),
@@ -124,7 +133,7 @@ impl Workspace {
             workspace.stage(file, Some(inputs.writable_folders), host)?;
         }
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
-        workspace.profile.commands = Some(CommandProfile { has_network, devices, inputs });
+        workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
         for name in [WORK, HOME, TMP] {
@@ -202,6 +211,21 @@ impl Workspace {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Writes a file into the home directory. Call it before any task has run.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn add_setting(&self, path: &str, text: &str) -> io::Result<()> {
+        let path = format!("{HOME}/{path}");
+        parents(&path)
+            .try_fold(self.base.try_clone()?, |parent, path| create_folder(&parent, last_name(path), true))?;
+        fs::write(self.path.join(&path), text)?;
+        if is_root() {
+            chown(self.path.join(&path), Some(NOBODY), None)?;
+        }
+        fs::set_permissions(self.path.join(path), Permissions::from_mode(0o600))
     }
 
     /// Makes the staged folders read-only, and returns the outermost read-only files and folders.

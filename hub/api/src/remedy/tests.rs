@@ -10,6 +10,9 @@ fn first_step(failure: Failure) -> Suggestion {
     let stage = Stage {
         needs: Default::default(),
         added_spec: None,
+        checks_percent: 0,
+        reliance: Default::default(),
+        submitter: None,
         shards: Run { first: 0, last: 0 },
         plan_body: [].into(),
         planned: EventIndex(6),

@@ -29,7 +29,7 @@ pub struct Flags<R> {
 pub fn name(field: &str) -> String {
     match field {
         "inputs" | "file_parameters" => "input".into(),
-        "outputs" | "labels" | "regions" => field.trim_end_matches('s').into(),
+        "outputs" | "labels" | "regions" | "secrets" => field.trim_end_matches('s').into(),
         "mem_bytes_min" => "memory".into(),
         _ if let Some(flag) = field.strip_suffix("_from") => name(flag),
         "scratch_bytes_min" => "disk".into(),
@@ -42,6 +42,10 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
     let flag = |field: &Field| match (&object[field.name], &field.presence) {
         (Value::Null, _) => None,
         (value, Presence::Default(default)) if value == default && !field.is_duration() => None,
+        (Value::Array(items), _) => {
+            let flags = items.iter().map(|item| format!("--{} {}", name(field.name), shell_word(&output::text(item))));
+            flags.reduce(|all, flag| all + " " + &flag)
+        }
         (Value::Bool(true), _) => Some(format!("--{}", name(field.name))),
         (value, _) => Some(format!("--{} {}", name(field.name), shell_word(&written(field, value)))),
     };

@@ -70,12 +70,12 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
     Ok(spec)
 }
 
-/// Replaces each `bitrate` that has an SI suffix, such as `200k` or `2.5M`, with a number.
+/// Replaces each bitrate or buffer size that has an SI suffix, such as `200k` or `2.5M`, with a number.
 fn expand_bitrates(name: &str, value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| expand_bitrates(name, item)),
         Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| expand_bitrates(name, value)),
-        Value::String(text) if name == "bitrate" => {
+        Value::String(text) if ["bitrate", "maxrate", "bufsize"].contains(&name) => {
             let expand = |(suffix, factor): (char, f64)| {
                 let number: f64 = text.to_ascii_lowercase().strip_suffix(suffix)?.parse().ok()?;
                 Some((number * factor).round() as u64)

@@ -217,6 +217,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
             urls: ready.urls.clone(),
             key: ready.key.clone(),
             project: ready.project.clone(),
+            ca: ready.ca.as_ref().map(Into::into),
             ..Context::default()
         };
         Contexts::save_context(&context_name, context)?;

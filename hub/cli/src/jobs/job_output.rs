@@ -299,6 +299,9 @@ fn verification(job: &Job) -> String {
         0 => "plausibility checks only; no shards were spot-checked".into(),
         _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, "shard")),
     }];
+    if result.unconfirmed {
+        lines.insert(0, "unconfirmed: no anchor or second provider was available".into());
+    }
     lines.extend(wrong);
     if result.skipped_checks > 0 {
         lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));

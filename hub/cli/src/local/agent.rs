@@ -102,6 +102,9 @@ pub struct Commands {
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH", requires = "allow_commands")]
     python: Vec<PathBuf>,
+    /// Give this environment variable, or the contents of a file, to a project's jobs that ask for it with `forge run --secret NAME`; the hub learns only the name (repeatable)
+    #[arg(long, value_name = "[PROJECT:]NAME[=@FILE]", requires = "allow_commands")]
+    secret: Vec<String>,
     /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
@@ -138,7 +141,8 @@ impl Commands {
             path.metadata().map_err(|error| Failure::usage(format!("`--sandbox-read {}`: {error}", path.display())))?;
             runner::grant(path);
         }
-        config.commands = CommandConsent { projects, network, unconfined };
+        config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
+        config.commands = CommandConsent { projects, network, unconfined, secrets: Vec::new() };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.skips_command_sandbox = self.no_command_sandbox;
         config.pythons = pythons(&self.python)?;

@@ -5,6 +5,7 @@ use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
 use forge_agent::Python;
+use forge_agent::executors::Secrets;
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
@@ -53,6 +54,9 @@ pub struct DevOptions {
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH")]
     pub python: Vec<PathBuf>,
+    /// Give this environment variable, or the contents of a file, to the jobs that ask for it with `forge run --secret NAME` (repeatable)
+    #[arg(long, value_name = "NAME[=@FILE]")]
+    pub secret: Vec<String>,
     /// Data directory; state is kept across restarts
     #[arg(long, default_value = "./.forge-dev")]
     pub data: PathBuf,
@@ -88,7 +92,7 @@ impl Dev {
     /// # Errors
     /// Fails if a node or an agent cannot start.
     pub async fn start(options: &DevOptions, pythons: &[Python], context: &str) -> Result<Dev> {
-        private_folder(&options.data).with_context(|| format!("creating {}", options.data.display()))?;
+        private_folder(&options.data).with_context(|| format!("opening {}", options.data.display()))?;
         forge_agent::runner::hide(&options.data);
         let mut nodes = vec![start_node(options, 0, None).await?];
         let key = options.data.join("n1").join(ADMIN_KEY_FILE);
@@ -110,6 +114,11 @@ impl Dev {
             project: Some(state.project),
             dashboard: Some(format!("{}{}", nodes[0].url(), nodes[0].login_link(&state.key))),
             key: Some(state.key),
+            ca: Some(
+                std::path::absolute(options.data.join("n1").join(forge_hub::node::data_dir::CA_FILE))?
+                    .display()
+                    .to_string(),
+            ),
             data: options.data.display().to_string(),
             ..Ready::new()
         };
@@ -215,7 +224,8 @@ async fn start_agents(
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
-            config.commands = CommandConsent { projects, network: true, unconfined };
+            config.commands = CommandConsent { projects, network: true, unconfined, secrets: Vec::new() };
+            config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.pythons = pythons.to_vec();
             config.gpu = forge_agent::machine::nvidia_gpus();
         }

@@ -250,7 +250,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
         url: node.url(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
-        ca: (!node.plain_rest).then(|| data.join(data_dir::CA_FILE).display().to_string()),
+        ca: Some(data.join(data_dir::CA_FILE).display().to_string()),
         data: data.display().to_string(),
         node: Some(node.hub.node().to_string()),
         ..Ready::new()

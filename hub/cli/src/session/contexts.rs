@@ -3,6 +3,7 @@
 use crate::arguments::global::Global;
 use crate::terminal::fail::Failure;
 use anyhow::Context as _;
+use forge_log::files::check_owner;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -71,7 +72,10 @@ impl Contexts {
     /// Loads the file. A missing file is treated as empty.
     pub fn load() -> Result<Contexts, Failure> {
         let path = Contexts::directory()?.join("contexts.toml");
-        let text = match std::fs::read_to_string(&path) {
+        let text = match check_owner(&Contexts::directory()?)
+            .and(check_owner(&path))
+            .and_then(|()| std::fs::read_to_string(&path))
+        {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Contexts::default()),
             Err(error) => return Err(anyhow::Error::new(error).context(format!("reading {}", path.display())).into()),
@@ -165,6 +169,7 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         },
         None => ("default".into(), Context::default()),
     };
+    let known = context.nodes();
     let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
     if !urls.is_empty() {
         // These URLs may belong to a different cluster than the discovered ones.
@@ -174,15 +179,23 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         context.urls.push(DEFAULT_URL.into());
     }
     // An empty environment variable counts as unset.
-    if let Some(key) = global.key.as_ref().filter(|k| !k.trim().is_empty()) {
+    let own_key = global.key.as_ref().filter(|k| !k.trim().is_empty());
+    if let Some(key) = own_key {
         context.key = Some(key.trim().to_string());
-    }
-    if let Some(ca) = global.ca.as_ref().filter(|c| !c.is_empty()) {
-        context.ca = Some(ca.into());
     }
     for url in &mut context.urls {
         let trimmed = url.trim().trim_end_matches('/');
         *url = if trimmed.contains("://") { trimmed.into() } else { format!("http://{trimmed}") };
+    }
+    // A CA makes the client use TLS even for an `http` URL, so the saved one applies only to its own cluster and key.
+    let is_foreign = |url: &String| {
+        url.starts_with("http://")
+            && !known.contains(url)
+            && !known.contains(&url.replace("//localhost:", "//127.0.0.1:"))
+    };
+    context.ca.take_if(|_| own_key.is_some() && context.urls.iter().all(is_foreign));
+    if let Some(ca) = global.ca.as_ref().filter(|c| !c.is_empty()) {
+        context.ca = Some(ca.into());
     }
     Ok((name, context))
 }

@@ -26,8 +26,12 @@ impl Session {
     /// Fails if a URL is invalid or the CA file cannot be loaded.
     pub fn new(context: &Context, global: Global) -> Result<Session, Failure> {
         let (nodes, notices) = (context.nodes(), Arc::new(Notices::new(global.output, global.verbose)));
-        let ca = context.ca.as_ref().filter(|_| nodes.iter().any(|url| url.starts_with("https:"))).map(|path| {
-            std::fs::read(path).map_err(|e| Failure::usage(format!("failed to read CA file {}: {e}", path.display())))
+        let ca = context.ca.as_ref().map(|path| {
+            std::fs::read(path).map_err(|e| {
+                Failure::usage(format!("failed to read CA file {}: {e}", path.display())).with_fix(
+                    "if that hub was deleted, start another with `forge dev`, or switch with `forge context use`",
+                )
+            })
         });
         let client = Client::new(Config {
             nodes,

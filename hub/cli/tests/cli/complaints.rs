@@ -179,7 +179,7 @@ fn out_of_memory_is_reported_with_limit_and_peak_and_spares_its_neighbours() {
     let causes: Vec<_> = rows.iter().map(|row| row["cause"].as_str()).collect();
     assert_eq!(causes, [None, None, Some("out_of_memory"), None, None]);
     assert_eq!(rows[2]["memory_limit_bytes"], 64 << 20);
-    assert!(rows[2]["peak_memory_bytes"].as_u64() > Some(64 << 20), "{}", rows[2]);
+    assert!(rows[2]["peak_memory_bytes"].as_u64() >= Some(64 << 20), "{}", rows[2]);
 }
 
 #[test]

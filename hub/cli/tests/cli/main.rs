@@ -3,6 +3,7 @@
 mod backup;
 mod complaints;
 mod consent;
+mod credentials;
 mod daemon;
 mod deletion;
 mod files;
@@ -152,7 +153,7 @@ fn each_outcome_has_its_exit_code() {
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
     let ready = dev.line();
-    assert_eq!((&ready["ready"], &ready["context"], &ready["ca"]), (&true.into(), &"dev".into(), &Value::Null));
+    assert_eq!((&ready["ready"], &ready["context"]), (&true.into(), &"dev".into()));
     let submit = |arguments: &[&str]| {
         let job = home.json(&[&["submit", "null"], arguments].concat());
         job["id"].as_str().expect("a job has an id").to_owned()

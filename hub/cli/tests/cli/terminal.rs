@@ -50,11 +50,11 @@ fn failure_is_stated_once_with_a_fix_and_the_dashboard_link_logs_in_once() {
     assert!(top.contains("2 of 2 tasks failed") && top.contains(&format!("\n {} ", agent.trim())), "{top}");
 
     let link = home.run(&["dashboard", "last", "--no-open"]).with(0).stdout;
-    // The cookie has the key under another label, and therefore with other check digits.
     let (_, secret) = key[..key.len() - 6].rsplit_once('_').expect("a key ends with its secret");
     assert!(!link.contains(secret), "the link must not contain the API key");
     let first = get(&link);
-    assert!(first.contains(&format!("location: /jobs/{id}\r\n")) && first.contains(secret), "{first}");
+    assert!(first.contains(&format!("location: /jobs/{id}\r\n")) && first.contains("forge-session"), "{first}");
+    assert!(!first.contains(secret), "the cookie must not contain the API key");
     let second = get(&link);
-    assert!(second.contains("already been used") && !second.contains(secret), "{second}");
+    assert!(second.contains("already been used") && !second.contains("forge-session"), "{second}");
 }

@@ -268,6 +268,10 @@ fn verification(job: &Job) -> Markup {
         .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if_some("Wrong results caught", job.wrong_results.and_then(non_zero))
+        .add_if_some(
+            "Unconfirmed",
+            result.filter(|result| result.unconfirmed).map(|_| "No anchor or second provider was available"),
+        )
         .add_if_some("Skipped checks", result.and_then(|result| non_zero(result.skipped_checks)))
         .add_if_some("Error rate (95% bound)", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Providers", result.and_then(|result| result.providers))

@@ -23,7 +23,12 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         kinds: vec!["ffmpeg".into()],
         region: "eu".into(),
         software: vec!["ffmpeg-5.1".into()],
-        commands: forge_event::CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
+        commands: forge_event::CommandConsent {
+            projects: vec!["ocean".into()],
+            network: true,
+            unconfined: false,
+            secrets: vec![("ocean".into(), "TOKEN".into())],
+        },
         time_left: None,
     };
     let hello = Hello {
@@ -115,6 +120,8 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
             write_query: "op=keep&sig=01".into(),
         }),
         task: Some(forge_protocol::TaskTerms {
+            submitter: Some(forge_event::KeyId(5)),
+            project_name: "ocean".into(),
             batch_size: 4,
             time_left: DurationMs(60_000),
             checkpoint: Some(Digest::of(b"state")),

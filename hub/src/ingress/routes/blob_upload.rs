@@ -132,6 +132,7 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
         media_type,
         is_reused: false,
         is_implicit,
+        is_private: false,
     }
 }
 

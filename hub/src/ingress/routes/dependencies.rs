@@ -215,11 +215,11 @@ impl Resolver<'_> {
             let mut part = vec![0; (file.bytes - at).min(PART_BYTES) as usize];
             self.blobs.read(&file.digest, file.offset + at, &mut part).map(|()| part)
         });
-        self.view.upload(key, path, &mut parts).map_err(|fault| failure(pointer, fault))
+        self.view.upload(key, Some(path), &mut parts).map_err(|fault| failure(pointer, fault))
     }
 }
 
-fn failure(pointer: &str, Fault { code, detail }: Fault) -> Problem {
+pub fn failure(pointer: &str, Fault { code, detail, .. }: Fault) -> Problem {
     match code {
         "path-collision" => invalid(pointer, code, detail, None),
         ShardReportedFailed::OVER_QUOTA => Problem::new(Code::QuotaExceeded, detail),

@@ -85,6 +85,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::PayoutReturned(_)
         | Event::StagesCompared(_)
         | Event::ShardSkipped(_)
+        | Event::ResultsDoubted(_)
         | Event::CreditRefunded(_)
         | Event::VerificationChanged(_)
         | Event::JobAdmitted(_)

@@ -114,9 +114,10 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let body = request.json_body_or_empty(body).await?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let adapters = request.hub().adapters();
+    let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
+    let env = super::variables::reveal(&request, job, &known).await?;
     let (mut submission, reused) = view.find(|world| {
-        let (job, known) = request.job(world, &id)?;
-        let is_recalled = world.verification.recalled_at(known).is_some();
+        let is_recalled = world.verification.recalled_at(&known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
@@ -127,8 +128,11 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        let Retry { request: again, is_failed_only } =
+        let Retry { request: mut again, is_failed_only } =
             change::retry(&body, job, &known.submitted, known.tasks.is_some()).map_err(Problem::fields)?;
+        if let Some(env) = &env {
+            again["spec"]["env"] = env.clone();
+        }
         let submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
         Ok((submission, is_failed_only.then_some(job)))
     })?;

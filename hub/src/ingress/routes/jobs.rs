@@ -65,6 +65,9 @@ pub async fn submit_fact(
     fact: &JobSubmitted,
 ) -> Result<(Committed, Job), ApiError> {
     let mut fact = fact.clone();
+    if request.earlier_commit(body)?.is_none() {
+        super::variables::hide(request, &mut fact).await?;
+    }
     trace_context::add_to(&mut fact.labels, &request.headers);
     let committed = dependencies::commit(request, body, fact.clone()).await?;
     let id = JobId::from_event(committed.index);
@@ -111,8 +114,16 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     }
     let adapters = request.hub().adapters();
     let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, &view).with_details(n, j, w, adapters);
-    let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j, w), shown(n, j, w)));
-    let (index, etag, job) = view.find(read)?;
+    let read = |w: &World| {
+        request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j, w), shown(n, j, w), (n, j.clone())))
+    };
+    let (index, etag, mut job, (number, known)) = view.find(read)?;
+    // A job can still be followed while its blobs are out of reach.
+    if let (Some(submitted), Ok(Some(env))) =
+        (&mut job.request, super::variables::reveal(&request, number, &known).await)
+    {
+        submitted["spec"]["env"] = env;
+    }
     let body = || match wait {
         Some(_) => response::json(StatusCode::OK, &with_meta(&job, in_time)),
         None => response::json(StatusCode::OK, &job),

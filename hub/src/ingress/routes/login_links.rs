@@ -2,7 +2,7 @@
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use forge_api::key;
 use forge_api::project::LoginLink;
 use forge_event::Timestamp;
@@ -16,10 +16,7 @@ const LIFETIME_MS: u64 = 5 * 60_000;
 #[utoipa::path(post, path = "/v1/login-links", operation_id = "createLoginLink", tag = "keys",
     responses((status = 201, body = LoginLink)), security(("key" = [])))]
 pub async fn create(request: ApiRequest) -> ApiResult {
-    let authorization = request.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let (_, text) = authorization.and_then(|text| text.split_once(' ')).expect("the request is authenticated");
-    let presented = key::parse(text.trim()).expect("the request is authenticated");
-    // A key is valid under any label, so one spelling is needed for the limit on its links to hold.
+    let presented = request.presented_key();
     let canonical = key::compose("link", presented.id, &presented.secret);
     let clock = request.hub().clock();
     let expires_at = Timestamp(clock.now().0 + LIFETIME_MS);

@@ -45,6 +45,7 @@ mod sweeps;
 mod task_log;
 mod tasks;
 mod values;
+mod variables;
 mod verification;
 
 use crate::ingress::state::RestState;

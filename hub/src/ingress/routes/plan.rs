@@ -17,13 +17,13 @@ use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::adapter::{
-    Adapter, Blobs, ExecutionPolicy, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault,
+    Adapter, Blobs, ExecutionPolicy, Fault, JobProgress, Plan as FirstStage, PlanHints, Reliance, SpecFault,
 };
 use forge_projections::demand::Demand;
 use forge_projections::ledger::{Account, Price};
 use forge_projections::rules::{self, Obstacle};
 use forge_projections::scheduler::Refusal;
-use forge_projections::verification::ordered_checks_percent;
+use forge_projections::verification::{ordered_checks_percent, quoted_checks_percent};
 use forge_projections::{FieldFault, World};
 
 /// Maximum number of rejected agents listed in a plan.
@@ -132,14 +132,18 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     });
     let fixed_price = price.filter(|_| metering.is_none());
     let results = fixed_price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
+    let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
     // What the job has to reserve before it can start.
     let cost = match metering {
         Some(metering) => of_task(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
-        None => results + results * u128::from(ordered_checks_percent(fact.verify)) / 100,
+        None => results + results * u128::from(quoted_percent) / 100,
     };
     let available = world.ledger.balance(Account::ProjectAvailable(fact.project));
-    let checks_percent =
-        u128::from(if metering.is_some() { 0 } else { world.verification.checks_percent(fact.verify) });
+    let checks_percent = u128::from(if metering.is_some() {
+        0
+    } else {
+        world.verification.checks_percent(fact.verify).max(quoted_percent)
+    });
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
     if matching.is_empty() {
@@ -227,6 +231,7 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
         Some(match refusal {
             Refusal::Owner => Mismatch::AgentConsent,
             Refusal::Project => Mismatch::ProjectConsent,
+            Refusal::Secret => Mismatch::Secret,
             Refusal::Network => Mismatch::Network,
             Refusal::Quarantine => Mismatch::Quarantined,
         })

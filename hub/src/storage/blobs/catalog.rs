@@ -13,7 +13,7 @@ pub enum Owner {
     Project(ProjectId),
     /// What a job holds.
     Job(ProjectId, JobId),
-    /// What a job's tasks may read: that, and what the tasks of its dependencies have written.
+    /// What a job's tasks may read: that, its private blobs, and what the tasks of its dependencies have written.
     TasksOf(ProjectId, JobId),
 }
 
@@ -23,9 +23,10 @@ impl Owner {
         match self {
             Owner::Cluster => blobs.bytes_of(digest),
             Owner::Job(project, job) | Owner::TasksOf(project, job) if !blobs.is_held_by(project, digest, job) => None,
-            Owner::Project(project) | Owner::Job(project, _) | Owner::TasksOf(project, _) => {
-                blobs.get(project, digest).map(|blob| blob.bytes)
+            Owner::Project(project) | Owner::Job(project, _) => {
+                blobs.get(project, digest).filter(|blob| !blob.is_private).map(|blob| blob.bytes)
             }
+            Owner::TasksOf(project, _) => blobs.get(project, digest).map(|blob| blob.bytes),
         }
     }
 

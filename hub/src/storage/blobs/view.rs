@@ -200,22 +200,31 @@ impl<'h> View<'h> {
     }
 
     /// Stores the concatenation of `parts` as if `key` had uploaded it implicitly under `name`, and returns its digest.
+    /// Without a name, the blob is [private](BlobRecorded::is_private).
     ///
     /// # Errors
     /// As for [`Blobs::put`].
     pub fn upload(
         &self,
         key: KeyId,
-        name: &str,
+        name: Option<&str>,
         parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
     ) -> Result<Digest, Fault> {
         let project = self.project;
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        let name = forge_api::file::sanitize(name);
+        let (is_private, name) = (name.is_none(), name.and_then(forge_api::file::sanitize));
         let media_type = forge_api::file::media_type(None, name.as_deref());
-        let blob =
-            BlobRecorded { project, digest, bytes, name, media_type, is_implicit: true, ..BlobRecorded::default() };
+        let blob = BlobRecorded {
+            project,
+            digest,
+            bytes,
+            name,
+            media_type,
+            is_private,
+            is_implicit: true,
+            ..BlobRecorded::default()
+        };
         let by = Some(RequestOrigin { key: Some(key), ..RequestOrigin::default() });
         self.retry(async || self.store.record(by, blob.clone()).await).map_err(|e| unwritable(&e))?;
         Ok(digest)

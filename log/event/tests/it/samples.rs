@@ -132,7 +132,12 @@ pub fn events() -> Vec<Event> {
                 kinds: vec!["ffmpeg".into()],
                 region: "eu".into(),
                 software: vec!["ffmpeg-5.1".into()],
-                commands: CommandConsent { projects: vec!["ocean".into()], network: true, unconfined: false },
+                commands: CommandConsent {
+                    projects: vec!["ocean".into()],
+                    network: true,
+                    unconfined: false,
+                    secrets: vec![("ocean".into(), "TOKEN".into())],
+                },
                 time_left: None,
             },
             held: Vec::new(),
@@ -264,6 +269,7 @@ pub fn events() -> Vec<Event> {
             media_type: None,
             is_reused: true,
             is_implicit: true,
+            is_private: false,
         }
         .into(),
         BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),
@@ -359,6 +365,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         CreditRefunded { job, project: ProjectId(3), amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
+        ResultsDoubted { job, shards: Runs::span(3, 5) }.into(),
     ];
     events.sort_by_key(|event| Event::TYPES.iter().position(|(name, _)| *name == event.name()));
     events

@@ -6,6 +6,9 @@
 //! wrong entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability
 //! below 1/t.
 //!
+//! The tolerance of a row follows its largest entry, so a column of huge entries would hide errors in all others. Such
+//! columns are scaled down by smaller entries of `x`.
+//!
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3.
 
 use super::gemm::{length, pieces};
@@ -24,6 +27,9 @@ const SIDE_MAX: u64 = 1 << 15;
 const FLOOR: f64 = 1e-150;
 /// Rows above this magnitude are not checked, because the check itself could overflow.
 const CEILING: f64 = 1e290;
+
+/// A product is checked again with balanced columns if their magnitudes differ by more than this factor.
+const IMBALANCE_MAX: f64 = 16.0;
 
 /// What the check of a product saw, which tells whether a search for unusual entries is worthwhile.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -50,17 +56,20 @@ pub fn product(
     wrong: &mut dyn FnMut(u64, u64),
 ) -> Result<Findings, Fault> {
     let (dtype, mut findings) = (product.dtype, Findings::default());
-    let has_skipped = each_row(product, tile, output, blobs, |matrix, index, row| {
+    let has_skipped = each_row(product, tile, output, blobs, |matrix, index, row, is_balanced| {
         let (cols, magnitude) = (row.cols as f64, row.sum_size.max(row.expected_size));
+        let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
+        if is_checked && !row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal())) {
+            wrong(matrix, index);
+        }
+        if is_balanced {
+            return;
+        }
         let is_tiny = row.found_size < dtype.min_normal();
         findings.has_underflow |= is_tiny && (row.found_size > 0.0 || row.expected.abs() > row.rounding);
         findings.is_nonzero |= row.found_size != 0.0;
         findings.magnitude = findings.magnitude.max(magnitude);
-        let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
         findings.is_incomplete |= !is_checked;
-        if is_checked && !row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal())) {
-            wrong(matrix, index);
-        }
     })?;
     findings.is_incomplete |= has_skipped;
     findings.is_nonzero |= has_skipped;
@@ -81,7 +90,10 @@ pub enum Verdict {
 /// # Errors
 /// If a blob cannot be read.
 pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<Verdict, Fault> {
-    let (x, [_, height, cols], dtype) = (Probe::new(tile), work.shape(), work.dtype);
+    let ([_, height, cols], dtype, mut a) = (work.shape(), work.dtype, work.a.reader());
+    // The entries of column j are at most √(a_ii·a_jj).
+    let magnitude = |col: u64| Ok(libm::sqrt(a.block(0, [&(col..col + 1); 2], blobs)?[0].abs()));
+    let x = Probe::new(tile).balanced(&work.cols.clone().map(magnitude).collect::<Result<Vec<f64>, Fault>>()?);
     let [mut right, mut sum, mut found]: [Probe; 3] = Default::default();
     sum.reset(&work.rows, FLOOR);
     for [left, above] in work.finished().chain([[tile, work.diagonal().unwrap_or(tile)]]) {
@@ -145,13 +157,14 @@ impl Row {
 }
 
 /// Multiplies `target` and the part `tile` of `product` by a random vector, and visits each row with its matrix and
-/// index. Returns whether columns were skipped because they are not finite in B, which would spoil every row.
+/// index, and whether this is the second, balanced pass. Returns whether columns were skipped because they are not
+/// finite in B, which would spoil every row.
 fn each_row(
     product: &Product,
     tile: &Tile,
     target: MatrixView,
     blobs: &dyn Blobs,
-    mut visit: impl FnMut(u64, u64, &Row),
+    mut visit: impl FnMut(u64, u64, &Row, bool),
 ) -> Result<bool, Fault> {
     let (Product { alpha, beta, inner, .. }, mut x, mut has_skipped) = (*product, Probe::new(target), false);
     let [mut a, mut b, mut target] = [product.a, product.b, target].map(MatrixView::reader);
@@ -161,47 +174,78 @@ fn each_row(
     let blocks = || cut(&tile.rows).flat_map(|rows| cut(&tile.cols).map(move |cols| (rows.clone(), cols)));
     let within = |range: &Range<u64>, whole: &Range<u64>| range.start - whole.start..range.end - whole.start;
     for (matrix, (rows, cols)) in tile.matrices.clone().flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
+        let (at, place) = (matrix - tile.matrices.start, [&within(&rows, &tile.rows), &within(&cols, &tile.cols)]);
+        let magnitudes = column_magnitudes(&mut target, at, place, blobs)?;
+        let limit = IMBALANCE_MAX * smallest(&magnitudes);
+        // An entry that has rightly overflowed is no longer in proportion to the rest of its column.
+        let skipped = || magnitudes.iter().map(|magnitude| !magnitude.is_finite()).collect();
+        let mut balanced = magnitudes
+            .iter()
+            .any(|magnitude| *magnitude > limit)
+            .then(|| Probe { skipped: skipped(), ..x.balanced(&magnitudes) });
         x.skipped.clear();
-        loop {
-            let mut is_finite = true;
-            sum.reset(&rows, FLOOR);
-            for terms in pieces(0..inner, SIDE_MAX) {
-                right.reset(&terms, FLOOR);
-                right.add(&mut b, matrix, [&terms, &cols], &x, blobs)?;
-                is_finite &= right.sizes.iter().all(|size| size.is_finite());
-                sum.add(&mut a, matrix, [&rows, &terms], &right, blobs)?;
+        for (x, is_balanced) in [&mut x].into_iter().chain(&mut balanced).zip([false, true]) {
+            loop {
+                let mut is_finite = true;
+                sum.reset(&rows, FLOOR);
+                for terms in pieces(0..inner, SIDE_MAX) {
+                    right.reset(&terms, FLOOR);
+                    right.add(&mut b, matrix, [&terms, &cols], x, blobs)?;
+                    is_finite &= right.sizes.iter().all(|size| size.is_finite());
+                    sum.add(&mut a, matrix, [&rows, &terms], &right, blobs)?;
+                }
+                if is_finite || !x.skipped.is_empty() {
+                    break;
+                }
+                has_skipped = true;
+                x.skipped.resize(length(&cols) as usize, false);
+                b.scan(matrix, [&(0..inner), &cols], blobs, &mut |run| {
+                    columns(run).for_each(|(col, entry)| x.skipped[col] |= !entry.is_finite());
+                })?;
             }
-            if is_finite || !x.skipped.is_empty() {
-                break;
+            added.reset(&rows, FLOOR);
+            if let Some(c) = &mut c {
+                added.add(c, matrix, [&rows, &cols], x, blobs)?;
             }
-            has_skipped = true;
-            x.skipped.resize(length(&cols) as usize, false);
-            b.scan(matrix, [&(0..inner), &cols], blobs, &mut |run| {
-                columns(run).for_each(|(col, entry)| x.skipped[col] |= !entry.is_finite());
-            })?;
-        }
-        added.reset(&rows, FLOOR);
-        if let Some(c) = &mut c {
-            added.add(c, matrix, [&rows, &cols], &x, blobs)?;
-        }
-        found.reset(&rows, 0.0);
-        let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
-        found.add(&mut target, matrix - tile.matrices.start, place, &x, blobs)?;
-        for (at, index) in rows.enumerate() {
-            let expected_size = alpha.abs() * sum.sizes[at] + beta.abs() * added.sizes[at];
-            let row = Row {
-                cols: length(&cols),
-                expected: alpha * sum.values[at] + beta * added.values[at],
-                expected_size,
-                sum_size: sum.sizes[at],
-                found: found.values[at],
-                found_size: found.sizes[at],
-                rounding: gamma(inner, length(&cols)) * expected_size,
-            };
-            visit(matrix, index, &row);
+            found.reset(&rows, 0.0);
+            found.add(&mut target, at, place, x, blobs)?;
+            for (at, index) in rows.clone().enumerate() {
+                let expected_size = alpha.abs() * sum.sizes[at] + beta.abs() * added.sizes[at];
+                let row = Row {
+                    cols: length(&cols),
+                    expected: alpha * sum.values[at] + beta * added.values[at],
+                    expected_size,
+                    sum_size: sum.sizes[at],
+                    found: found.values[at],
+                    found_size: found.sizes[at],
+                    rounding: gamma(inner, length(&cols)) * expected_size,
+                };
+                visit(matrix, index, &row, is_balanced);
+            }
         }
     }
     Ok(has_skipped)
+}
+
+/// Returns the sum of the absolute values in each column of a block, or infinity if one of them is not finite.
+fn column_magnitudes(
+    reader: &mut Reader,
+    matrix: u64,
+    block: [&Range<u64>; 2],
+    blobs: &dyn Blobs,
+) -> Result<Vec<f64>, Fault> {
+    let mut sums = vec![0.0; length(block[1]) as usize];
+    reader.scan(matrix, block, blobs, &mut |run| match run.is_column {
+        true => sums[run.col] += run.values.iter().map(|entry| entry.abs()).sum::<f64>(),
+        false => sums[run.col..].iter_mut().zip(run.values).for_each(|(sum, entry)| *sum += entry.abs()),
+    })?;
+    // `min` turns NaN into infinity.
+    Ok(sums.into_iter().map(|sum: f64| sum.min(f64::INFINITY)).collect())
+}
+
+/// Returns the magnitude that columns are scaled down to: the smallest one that is well above [`FLOOR`].
+fn smallest(magnitudes: &[f64]) -> f64 {
+    magnitudes.iter().copied().filter(|magnitude| *magnitude > 1e50 * FLOOR).fold(f64::MAX, f64::min)
 }
 
 /// Yields the entries of a run, each with its column.
@@ -227,6 +271,18 @@ impl Probe {
             let uniform = (f64::from(rng.next_u32().cast_signed()) + 0.5) / f64::from(1u32 << 31);
             *value = uniform + uniform.signum();
         }
+        Probe { sizes: values.iter().map(|value| value.abs()).collect(), values, skipped: Vec::new() }
+    }
+
+    /// Returns this vector, scaled down so that columns of these magnitudes weigh the same.
+    fn balanced(&self, magnitudes: &[f64]) -> Probe {
+        let smallest = smallest(magnitudes);
+        let values: Vec<f64> = self
+            .values
+            .iter()
+            .zip(magnitudes)
+            .map(|(value, magnitude)| value * (smallest / magnitude).min(1.0))
+            .collect();
         Probe { sizes: values.iter().map(|value| value.abs()).collect(), values, skipped: Vec::new() }
     }
 

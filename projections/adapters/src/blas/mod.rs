@@ -15,8 +15,8 @@ mod freivalds;
 pub mod gemm;
 pub mod grid;
 pub mod memory;
+mod output;
 pub mod payload;
-mod repair;
 pub mod result;
 mod shape;
 pub mod spec;
@@ -38,11 +38,10 @@ use factor::Conditioning;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
-    Reducer, ShardCosts, SpecFault, UploadLimit,
+    Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use grid::Grid;
 use payload::{Payload, TileResult};
-use repair::Checked;
 use result::BlasResult;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -59,7 +58,6 @@ pub struct Blas;
 enum Stage {
     Product(Grid),
     Factor(CholeskyStage),
-    Repair(Checked),
 }
 
 impl Stage {
@@ -78,7 +76,6 @@ impl Stage {
         match self {
             Stage::Product(grid) => grid.tile_count(),
             Stage::Factor(level) => level.tile_count(),
-            Stage::Repair(checked) => checked.shard_count(),
         }
     }
 
@@ -86,7 +83,6 @@ impl Stage {
         match self {
             Stage::Product(grid) => Payload::Product(grid.work(shard.into())),
             Stage::Factor(level) => Payload::Factor(level.work(shard.into())),
-            Stage::Repair(checked) => Payload::Product(checked.work(shard.into())),
         }
     }
 }
@@ -97,27 +93,6 @@ fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
     Operands::read(spec, blobs, &mut faults).ok_or_else(|| {
         let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
         Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
-    })
-}
-
-/// Returns the checked output of a product whose stages are all complete.
-fn finished_product(
-    grid: Grid,
-    done: &[FinishedStage<'_>],
-    shape: &[u64],
-    blobs: &dyn Blobs,
-) -> Result<Checked, Fault> {
-    let (mut tiles, last) = (assemble::tiles_of(&done[0]), &done[done.len() - 1]);
-    match Stage::decode(last.plan) {
-        Stage::Repair(checked) if checked.is_right() => return Ok(checked),
-        Stage::Repair(checked) => {
-            checked.suspects().zip(assemble::tiles_of(last)).for_each(|(index, tile)| tiles[index as usize] = tile);
-        }
-        _ => {}
-    }
-    Some(Checked::new(grid, tiles, shape, blobs)?).filter(Checked::is_right).ok_or_else(|| {
-        let detail = "the output failed its final check, so an agent returned a wrong tile";
-        Fault::new("wrong-output", detail)
     })
 }
 
@@ -135,7 +110,7 @@ impl Adapter for Blas {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
@@ -175,16 +150,9 @@ impl Adapter for Blas {
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        let stage = match past.stages.first().map(|done| (Stage::decode(done.plan), done)) {
-            Some((Stage::Product(grid), done)) => {
-                let shape = spec.op.shape(grid.product.shape());
-                Stage::Repair(Checked::new(grid, assemble::tiles_of(done), &shape, blobs)?)
-            }
-            _ => Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?,
-        };
+        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?;
         let last = match &stage {
-            Stage::Product(grid) => grid.is_small(),
-            Stage::Repair(_) => true,
+            Stage::Product(_) => true,
             Stage::Factor(level) => level.is_last(),
         };
         Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
@@ -198,13 +166,12 @@ impl Adapter for Blas {
         match Stage::decode(&plan.body) {
             Stage::Product(grid) => grid.costs(),
             Stage::Factor(level) => level.costs(),
-            Stage::Repair(checked) => checked.costs(),
         }
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
         crate::memory::shard_resources(match Stage::decode(&plan.body) {
-            Stage::Product(grid) | Stage::Repair(Checked { grid, .. }) => grid.kernel_bytes(),
+            Stage::Product(grid) => grid.kernel_bytes(),
             Stage::Factor(level) => memory::factor_bytes(level.side),
         })
     }
@@ -214,7 +181,7 @@ impl Adapter for Blas {
         let mut known = json::object([("op", spec.op.name().into())]);
         let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
             None => return known,
-            Some(Stage::Product(grid) | Stage::Repair(Checked { grid, .. })) => {
+            Some(Stage::Product(grid)) => {
                 let Grid { product, tile_shape: [_, height, width], .. } = grid;
                 (product.dtype, product.shape(), product.a.shape()[2], [height, width])
             }
@@ -242,7 +209,6 @@ impl Adapter for Blas {
             PIVOT_OUT_OF_RANGE => {
                 "set `strict=true` to locate NaN and infinite values in A; if there are none, rescale A"
             }
-            "wrong-output" => "submit the job again with `critical` verification, which finds the agent",
             _ => adapter::DEFAULT_ADVICE,
         }
     }
@@ -292,10 +258,13 @@ impl Adapter for Blas {
 }
 
 impl Reducer for Blas {
+    fn reliance(&self, _spec: &[u8], _plan: &[u8]) -> Reliance {
+        Reliance::Read
+    }
+
     fn stage_count(&self, _spec: &[u8], first: &[u8]) -> u32 {
         match Stage::decode(first) {
-            Stage::Product(grid) if grid.is_small() => 1,
-            Stage::Product(_) | Stage::Repair(_) => 2,
+            Stage::Product(_) => 1,
             Stage::Factor(level) => level.stage_count(),
         }
     }
@@ -307,8 +276,9 @@ impl Reducer for Blas {
         let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
         let last = past.stages.last().expect("a job that is reduced has a stage");
         let (output, warnings) = match Stage::decode(last.plan) {
-            Stage::Product(grid) | Stage::Repair(Checked { grid, .. }) => {
-                let Checked { grid, output, findings, .. } = finished_product(grid, past.stages, &shape, blobs)?;
+            Stage::Product(grid) => {
+                let output = assemble::product(&grid, assemble::tiles_of(last), &shape, blobs)?;
+                let findings = output::check(&grid, view(output), blobs)?;
                 (output, caveats::of_product(&grid.product, &operands.used(&spec), view(output), findings, blobs)?)
             }
             Stage::Factor(level) => {

@@ -2,7 +2,7 @@
 //!
 //! A few entries are recomputed bit for bit, which catches an agent whose tiles are mostly wrong, however slightly.
 //! [`super::freivalds`] finds errors in any entry, but reads the tile's panels, so a large product leaves it to
-//! [`super::repair`].
+//! [`super::output`].
 
 use super::freivalds::{self, Verdict};
 use super::gemm::{Gemm, ReferenceGemm, length, pieces};

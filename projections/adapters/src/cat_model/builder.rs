@@ -240,7 +240,7 @@ fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> 
             warn("out-of-range", ("track point", "with central pressure above ambient: deficit set to 0"), *line);
         }
         if node.dt_h > GAP_H {
-            warn("long-step", ("track segment", "longer than 12 hours"), *line);
+            warn("long-step", ("track segment", "longer than 12 hours, as when two storms share an ID"), *line);
         }
     }
     Ok(Track {

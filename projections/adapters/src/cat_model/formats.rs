@@ -212,6 +212,8 @@ pub struct Years {
     pub rate: f64,
     /// Their smallest ground-up loss, or 0 if there is none.
     pub loss_min: f64,
+    /// The estimated time for a year. It counts all events, because which of them cause a loss is the agents' word.
+    pub year_ns: u64,
 }
 
 /// The payload of a shard.

@@ -46,8 +46,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
-    SpecFault, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
+    ShardCosts, SpecFault, UploadLimit,
 };
 use formats::{Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
@@ -69,7 +69,7 @@ impl Adapter for CatModel {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
@@ -233,6 +233,10 @@ impl Reducer for CatModel {
         }
         // Allow two partial results per shard. More than that is rare.
         64 + plan.shard_count * 2 * (ENTRY_BYTES as u64 + RESULT_BYTES_MAX)
+    }
+
+    fn reliance(&self, _spec: &[u8], _plan: &[u8]) -> Reliance {
+        Reliance::Read
     }
 
     fn accumulators_are_small(&self) -> bool {

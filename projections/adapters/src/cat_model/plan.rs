@@ -96,7 +96,10 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
             "a resampled track would have {at_least}{nodes} points, which exceeds the limit of {TRACK_NODES_MAX}"
         );
         let step = spec.dt_h.unwrap_or(1.0) * nodes as f64 / (TRACK_NODES_MAX - 1) as f64;
-        let fix = format!("use `dt_h={}` or more", libm::ceil(100.0 * step) / 100.0);
+        let fix = format!(
+            "use `dt_h={}` or more; if this is several storms, name the column of their IDs in `tracks_columns.track`",
+            libm::ceil(100.0 * step) / 100.0
+        );
         faults.add("/spec/dt_h", "out-of-range", detail, &fix);
     }
     faults.finish(Some(()))
@@ -149,11 +152,15 @@ pub fn years(
     hints: PlanHints,
     blobs: &dyn Blobs,
 ) -> Result<Plan, Fault> {
-    let (mut rate, mut loss_min) = (0.0, f64::INFINITY);
+    let (mut rate, mut rate_of_all, mut loss_min) = (0.0, 0.0, f64::INFINITY);
     let results = ShardResults::of(done);
     let (events, bytes) = blobs.put(&mut records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let mut bytes = Vec::new();
-        for row in piece?.iter().map(Row::decode).filter(|row| row.ground_up > 0.0) {
+        for row in piece?.iter().map(Row::decode) {
+            rate_of_all += spec.cell_rate(row.track as usize);
+            if row.ground_up == 0.0 {
+                continue;
+            }
             rate += spec.cell_rate(row.track as usize);
             loss_min = row.ground_up.min(loss_min);
             bytes.extend([row.loss, row.ground_up, rate].into_iter().flat_map(f64::to_le_bytes));
@@ -161,7 +168,8 @@ pub fn years(
         Ok(bytes)
     }))?;
     let stage = Years {
-        shards: equal_shards(years, year_ns(rate), hints),
+        shards: equal_shards(years, year_ns(rate_of_all), hints),
+        year_ns: year_ns(rate_of_all),
         events,
         event_count: bytes / EVENT_BYTES as u64,
         rate,
@@ -296,7 +304,7 @@ impl Stage {
         match self {
             Stage::Parse { file_bytes: [tracks, exposure], .. } => (tracks + exposure) * BYTE_NS,
             Stage::Events(stage) => stage.event_ns,
-            Stage::Years(stage) => year_ns(stage.rate),
+            Stage::Years(stage) => stage.year_ns,
             Stage::Part { of, .. } => of.cell_ns(),
         }
     }

@@ -47,8 +47,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
-    SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
+    ShardCosts, SpecFault, UploadLimit,
 };
 use serde_json::Value;
 use spec::{Output, Spec};
@@ -111,7 +111,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
@@ -237,6 +237,10 @@ impl Reducer for ClimatePca {
     fn accumulator_bytes_max(&self, spec: &[u8], plan: &Plan) -> u64 {
         let digests = self.shard_uploads(spec, &plan.body, 0).blobs;
         256 + plan.shard_count * (digests * size_of::<Digest>() as u64 + 8 + ENTRY_BYTES as u64)
+    }
+
+    fn reliance(&self, _spec: &[u8], plan: &[u8]) -> Reliance {
+        if matches!(Stage::decode(plan), Stage::Convert(_)) { Reliance::Decisive } else { Reliance::Read }
     }
 
     fn accumulators_are_small(&self) -> bool {

@@ -56,11 +56,22 @@ fn pattern() -> Type {
     formatted("1 to 255 bytes long", "plot.png", keywords, |text| (1..=PATTERN_BYTES_MAX).contains(&text.len()))
 }
 
-pub(crate) fn environment() -> Type {
+pub(super) fn variable_name() -> Type {
     let expected = "a variable name of letters, digits and underscores that does not start with FORGE_";
     let accepts = |name: &str| is_identifier(name) && !name.starts_with("FORGE_");
-    let key = formatted(expected, "PYTHONPATH", json!({"minLength": 1}), accepts);
-    Type::Map(Box::new(Entries { key, value: text(), count_max: VARIABLES_MAX, nullable: false }))
+    formatted(expected, "PYTHONPATH", json!({"minLength": 1}), accepts)
+}
+
+pub(crate) fn environment_values() -> Field {
+    optional(
+        "env_values",
+        Type::Blob,
+        "Set by the hub, which keeps the values of `env` out of its log and shows them only to the submitter.",
+    )
+}
+
+pub(crate) fn environment() -> Type {
+    Type::Map(Box::new(Entries { key: variable_name(), value: text(), count_max: VARIABLES_MAX, nullable: false }))
 }
 
 fn axis() -> Vec<Field> {
@@ -130,6 +141,7 @@ pub fn describe() -> Kind {
             "A parameter with each task's time limit, such as `90m`, in place of `time_limit`.",
         ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
+        environment_values(),
         with_default(
             "deterministic",
             Type::Boolean,

@@ -144,7 +144,7 @@ impl InputFile {
             return Ok(());
         };
         let path = self.path();
-        let size = blobs.bytes(digest).map_err(|Fault { code, detail }| {
+        let size = blobs.bytes(digest).map_err(|Fault { code, detail, .. }| {
             FileFault::new(code, format!("input `{path}`: {detail}"), "upload the file before submitting the job")
         })?;
         if offset.checked_add(*bytes).is_some_and(|end| end <= size) && (own == digest) == (*bytes == size) {
@@ -163,7 +163,7 @@ pub(crate) fn reserve(digest: &Digest, blobs: &dyn Blobs) -> Result<(), Fault> {
 
 /// Reads a manifest without validating its entries.
 pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, FileFault> {
-    let text = blobs.whole(digest, TREE_BYTES_MAX).map_err(|Fault { code, detail }| {
+    let text = blobs.whole(digest, TREE_BYTES_MAX).map_err(|Fault { code, detail, .. }| {
         FileFault::new(code, detail, "upload a manifest of at most 48 MiB; put many small files into an archive")
     })?;
     decode(&text).map_err(|error| {

@@ -23,6 +23,7 @@ mod task_result;
 mod tasks;
 mod template;
 mod tree;
+pub mod variables;
 pub mod verify;
 
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
@@ -80,7 +81,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        5
+        6
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -90,7 +91,7 @@ impl Adapter for Command {
             faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to commands", "remove it");
         }
         let read = faults.finish(read)?;
-        let inputs: BTreeSet<Digest> = read.tables().chain(read.inputs).collect();
+        let inputs: BTreeSet<Digest> = read.tables().chain(read.inputs).chain(read.env_values).collect();
         Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
     }
 

@@ -2,9 +2,11 @@
 
 use super::fields::{TASKS_MAX, formatted};
 use crate::faults::Faults;
-use crate::fields::{Type, duration};
+use crate::fields::{Type, duration, list};
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::DurationMs;
+use forge_event::limits::WORDS_MAX;
 use forge_projections::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -40,6 +42,8 @@ crate::described! {
         max_memory: Option<u64> = optional(Type::Integer(1..=1 << 50)) in "bytes",
         /// Allow network access. The job then runs only on agents whose owner allows it too.
         network: bool = with_default(Type::Boolean, false),
+        /// Environment variables that the agent's owner provides. The hub never sees their values, and logs mask them.
+        secrets: Vec<String> = with_default(list(super::fields::variable_name(), 0..=WORDS_MAX), json!([])),
         /// How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.
         log_limit: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
@@ -69,7 +73,7 @@ impl TaskOptions {
             reproducibility: Reproducibility::Never,
             allows_speculation: false,
             software: Vec::new(),
-            consent: Some(Consent { network }),
+            consent: Some(Consent { network, secrets: self.secrets.clone() }),
             metering: Some(Metering { time_limit, grace_period }),
             tasks: Some(TaskPolicy { retries, max_failures, max_memory_bytes: max_memory, batch_size_max }),
         }

@@ -93,9 +93,11 @@ impl Program {
         }
         let mut bytes = vec![0; program.bytes as usize];
         blobs.read(&program.digest, program.offset, &mut bytes)?;
+        let Stored { spec, layout, files } = postcard::from_bytes(&bytes).map_err(|_| invalid())?;
+        let mut spec: Spec = serde_json::from_slice(&spec).map_err(|_| invalid())?;
+        super::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
         let decode = || {
-            let Stored { spec, layout, files } = postcard::from_bytes(&bytes).ok()?;
-            let tasks = Tasks::new(serde_json::from_slice(&spec).ok()?, layout, program.digest)?;
+            let tasks = Tasks::new(spec, layout, program.digest)?;
             let names = tasks.names();
             let parse = |text: &String| Template::parse(text, &names).ok();
             let argv = tasks.spec().argv.iter().map(parse).collect::<Option<_>>()?;

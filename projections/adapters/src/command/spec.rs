@@ -28,6 +28,9 @@ pub struct Spec {
     pub memory_from: Option<String>,
     pub time_limit_from: Option<String>,
     pub env: BTreeMap<String, String>,
+    /// See [`variables`](super::variables).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub env_values: Option<Digest>,
     pub deterministic: bool,
     pub seed: u64,
     #[serde(flatten)]

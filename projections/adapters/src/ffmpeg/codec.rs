@@ -133,6 +133,16 @@ impl VideoCodec {
         }
     }
 
+    /// The preset for the first of two passes: the fastest that compresses much like the others.
+    pub fn analysis_preset(self) -> &'static str {
+        match self {
+            VideoCodec::X264 => "veryfast",
+            VideoCodec::X265 | VideoCodec::Ffv1 => "ultrafast",
+            VideoCodec::SvtAv1 => "12",
+            VideoCodec::Vp9 => "8",
+        }
+    }
+
     /// Valid values of `pix_fmt`.
     pub fn pixel_formats(self) -> &'static [&'static str] {
         match self {

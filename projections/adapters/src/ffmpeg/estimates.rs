@@ -1,10 +1,11 @@
 //! Estimates the time, memory, scratch space and uploads that the shards of each stage need.
 //!
-//! An agent kills a shard that exceeds its memory or scratch space, and the hub refuses uploads beyond the limit, so
-//! those are upper bounds. Blobs that a shard reads are not counted: they stay in the agent's cache.
+//! These are meant as upper bounds: a shard that exceeds its memory or scratch space has to start again with more, and
+//! the hub refuses uploads beyond the limit. Blobs that a shard reads are not counted: they stay in the agent's cache.
 
-use super::codec::{AudioCodec, Filter, VideoCodec};
+use super::codec::{AudioCodec, Filter, VideoCodec, Word};
 use super::outline::{AudioEncoding, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
+use super::rate_control::TRIAL_CRF_PERCENTS;
 use super::source_size::SourceSize;
 use super::spec::{Deinterlace, Video};
 use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
@@ -136,10 +137,14 @@ fn video_bytes(files: &[SegmentFile]) -> u64 {
 pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
     let single = match stage {
         Stage::Probe(source) => PROBE_NS + source.bytes * BYTE_NS,
-        Stage::Encode { summary, segments, group_len } => {
+        Stage::Encode { summary, segments, group_len } | Stage::Analyse { summary, segments, group_len } => {
+            let (mut video, mut runs) = (video.clone(), 1 + u64::from(video.args.two_pass));
+            if matches!(stage, Stage::Analyse { .. }) {
+                (video.args.preset, runs) = (Word::new(video.codec.analysis_preset()), TRIAL_CRF_PERCENTS.len() as u64);
+            }
             // The output is taken to be as large as the source.
             let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
-            let frame = frame_ns(video, &summary.source, &summary.output);
+            let frame = runs * frame_ns(&video, &summary.source, &summary.output);
             // Each segment starts ffmpeg and ffprobe, and decodes from the previous keyframe.
             let decoding = FRAME_NS + summary.source.pixels() * DECODE_PIXEL_NS;
             let preroll = (summary.preroll_frames / summary.segment_count).saturating_mul(decoding);
@@ -148,10 +153,11 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
                 |own: &Segment| (frame + transfer).saturating_mul(own.frame_count.into()).saturating_add(start);
             return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment))).collect();
         }
-        Stage::Mux { summary, files } => {
-            // The segments come in and go out again. Each other track is a pass over the source.
-            let bytes = 2 * video_bytes(files) + summary.source_bytes + summary.source_bytes / 8 * summary.track_count;
-            let copying = bytes * BYTE_NS + 2 * summary.packet_count * PACKET_NS + files.len() as u64 * OPEN_NS;
+        Stage::Mux { summary, .. } => {
+            // The segments come in and go out again. Their agents could pad them, so they are taken to be as large as
+            // the source. Each other track is a pass over the source.
+            let bytes = 3 * summary.source_bytes + summary.source_bytes / 8 * summary.track_count;
+            let copying = bytes * BYTE_NS + 2 * summary.packet_count * PACKET_NS + summary.segment_count * OPEN_NS;
             summary.audio_ns.saturating_add(copying + 2 * PROCESS_NS)
         }
     };
@@ -184,7 +190,8 @@ fn encoder_frames(video: &Video) -> u64 {
         VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Vp9 => 200,
         // It was measured only on short, small videos, hence the wider margin.
         VideoCodec::SvtAv1 => 300,
-        VideoCodec::Ffv1 => 16,
+        // It sets aside 148 bytes per pixel for a packet.
+        VideoCodec::Ffv1 => 140,
     }
 }
 
@@ -229,13 +236,17 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             let sizes: Vec<_> = video.scaled_sizes().chain(width.zip(height)).collect();
             let encoded = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
             let held = encoder_frames(video);
-            let held = if video.codec == VideoCodec::SvtAv1 { held } else { held.min(TRIAL_FRAMES) };
+            let held = if matches!(video.codec, VideoCodec::SvtAv1 | VideoCodec::Ffv1) {
+                held
+            } else {
+                held.min(TRIAL_FRAMES)
+            };
             let frames = DECODER_FRAMES * decoded + filter_bytes(video, size) + held * encoded;
             // The sample tables and the packet list grow with the source, and so do the attachments in the trial.
             let tables = 16 * source.bytes;
             (frames + tables.min(768 * MIB), tables.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source))
         }
-        Stage::Encode { summary, segments, .. } => {
+        Stage::Encode { summary, segments, .. } | Stage::Analyse { summary, segments, .. } => {
             let frames = DECODER_FRAMES * bytes_of(&summary.source)
                 + filter_bytes(video, (summary.source.width, summary.source.height))
                 + encoder_frames(video) * bytes_of(&summary.output);
@@ -266,6 +277,7 @@ pub fn uploads(video: &Video, stage: &Stage, shard: ShardIndex) -> UploadLimit {
             let bytes = total(own.iter().map(|segment| segment_bytes(video, summary, segment.frame_count)));
             UploadLimit { bytes, blobs: own.len() as u64 }
         }
+        Stage::Analyse { .. } => UploadLimit::default(),
         Stage::Mux { summary, files } => UploadLimit::one_blob(output_bytes(summary, files)),
     }
 }

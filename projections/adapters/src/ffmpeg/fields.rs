@@ -116,9 +116,15 @@ fn args(codec: VideoCodec) -> Variant {
     if let Some((default, max)) = codec.crf() {
         let meaning = "Constant rate factor; lower means higher quality.";
         fields.push(with_default("crf", Type::Integer(0..=max), default, meaning));
-        let meaning =
-            "Target average bitrate, encoded in one pass. Replaces `crf`. The CLI also accepts `200k` or `2.5M`.";
-        fields.push(optional("bitrate", Type::Integer(10_000..=2_000_000_000), meaning).unit("bit/s"));
+        let bits = || Type::Integer(10_000..=super::rate_control::BITRATE_MAX.into());
+        let meaning = "Target average bitrate. Replaces `crf`. The CLI also accepts `200k` or `2.5M`.";
+        fields.push(optional("bitrate", bits(), meaning).unit("bit/s"));
+        let meaning = "Analyse the whole video first, to meet `bitrate` closely and at an even quality.";
+        fields.push(with_default("two_pass", Type::Boolean, false, meaning));
+        let meaning = "Cap on the bitrate, together with `crf` or (except for `libsvtav1`) `bitrate`.";
+        fields.push(optional("maxrate", bits(), meaning).unit("bit/s"));
+        let meaning = "Size of the decoder's buffer, which absorbs peaks above `maxrate`. Defaults to twice that.";
+        fields.push(optional("bufsize", bits(), meaning).unit("bit"));
         if codec != VideoCodec::Vp9 {
             fields.push(optional("qp", Type::Integer(0..=max), "Constant quantization parameter. Replaces `crf`."));
         }

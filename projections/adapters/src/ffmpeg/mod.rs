@@ -5,17 +5,20 @@
 //! 1. **Probe.** One agent lists the source's packets without decoding them, and cuts the video into segments. It also
 //!    runs the *trial*, the whole job on the first few frames, in which ffmpeg decides what it accepts.
 //! 2. **Encode.** Agents encode the segments, and compare their frames with the packet list. If the output could exceed
-//!    its size limit, a sample of the segments is encoded first, as a stage of its own, to estimate that size.
+//!    its size limit, a sample of the segments is encoded first, as a stage of its own, to estimate that size. A
+//!    two-pass encode has another stage before this one, from which each segment gets its share of the bitrate.
 //! 3. **Mux.** One agent joins the segments, encodes the audio, copies everything else from the source, and checks the
 //!    timestamps of the output.
 //!
-//! The hub runs no codec and reads no media. Agents call their locally installed `ffmpeg`.
+//! The hub runs no codec, and reads only containers' headers. Agents call their locally installed `ffmpeg`.
 
 pub mod codec;
+mod container;
 pub mod estimates;
 pub(crate) mod fields;
 pub mod outline;
 mod plan;
+pub mod rate_control;
 pub mod result;
 pub mod source_size;
 pub mod spec;
@@ -32,7 +35,7 @@ use codec::Word;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    Reducer, Reproducibility, ShardCosts, SpecFault, UploadLimit,
+    Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use serde_json::Value;
 use spec::Spec;
@@ -44,7 +47,7 @@ const PERMANENT: [(&str, &str); 21] = [
     ("crashed", "the input crashes ffmpeg; re-encode it with a current version of ffmpeg and upload it again"),
     (
         "encode-failed",
-        "ffmpeg rejected the video settings; check that the codec supports the container, the resolution and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
+        "ffmpeg rejected the video settings; check that the codec supports the resolution and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
     ),
     ("input-damaged", "the input has corrupt packets; upload an intact copy, or use `strict=false`"),
     (
@@ -63,7 +66,7 @@ const PERMANENT: [(&str, &str); 21] = [
     ),
     (
         "out-of-memory",
-        "the video needs more memory than was reserved for its frame size and length; remux it to MP4 or Matroska, split it, or choose a faster preset",
+        "the video needs more memory than the agents have; add a larger anchor, scale the video down, or choose a faster preset",
     ),
     (
         "output-mismatch",
@@ -73,14 +76,11 @@ const PERMANENT: [(&str, &str); 21] = [
         "output-too-large",
         "the output exceeds 64 GiB; lower the resolution or quality, compress the audio, or split the input",
     ),
-    (
-        "scratch-limit",
-        "the intermediate files exceed the disk space that was reserved for them; lower the quality, or split the input",
-    ),
+    ("scratch-limit", "the intermediate files exceed the agents' disk space; lower the quality, or split the input"),
     ("time-limit", "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),
     ("time-out-of-range", "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
     ("too-many-frames", "the input exceeds 4,194,304 frames; split it into several files"),
-    ("unsupported-codec", "choose another codec for that track in `audio`, or use `container=mkv`"),
+    ("unsupported-codec", "choose another codec in `video` or `audio`, or use `container=mkv`"),
     (
         "unsupported-input",
         "the input's streams, formats or timestamps exceed the supported limits; try `subtitle=drop`, or remux it with ffmpeg, keeping only the streams you need",
@@ -97,7 +97,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
@@ -136,7 +136,9 @@ impl Adapter for Ffmpeg {
         let spec = parse_checked::<Spec>(spec);
         let mut known =
             json::object([("codec", spec.video.codec.name().into()), ("container", spec.container.name().into())]);
-        if let Some(Stage::Encode { summary, group_len, .. }) = plans.get(1).map(|plan| Stage::of(plan)) {
+        if let Some(Stage::Encode { summary, group_len, .. } | Stage::Analyse { summary, group_len, .. }) =
+            plans.get(1).map(|plan| Stage::of(plan))
+        {
             let seconds = summary.duration_us as f64 / 1e6;
             let names = |codecs: &[Word]| codecs.iter().map(Word::as_str).collect::<Value>();
             known.extend(json::object([
@@ -196,19 +198,23 @@ impl Adapter for Ffmpeg {
 
     fn check_blobs(
         &self,
-        _spec: &[u8],
+        spec: &[u8],
         plan: &[u8],
         _shard: ShardIndex,
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        verify::check_blobs(&Stage::of(plan), result, blobs)
+        verify::check_blobs(parse_checked::<Spec>(spec).container, &Stage::of(plan), result, blobs)
     }
 }
 
 impl Reducer for Ffmpeg {
-    fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
-        3
+    fn reliance(&self, _spec: &[u8], plan: &[u8]) -> Reliance {
+        if matches!(Stage::of(plan), Stage::Encode { .. }) { Reliance::Read } else { Reliance::Decisive }
+    }
+
+    fn stage_count(&self, spec: &[u8], _first: &[u8]) -> u32 {
+        3 + u32::from(parse_checked::<Spec>(spec).video.args.two_pass)
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
@@ -217,7 +223,12 @@ impl Reducer for Ffmpeg {
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
         // A segment takes up to 128 bytes of a result.
-        let group_len = if let Stage::Encode { group_len, .. } = Stage::of(&plan.body) { group_len } else { 1 };
+        let group_len =
+            if let Stage::Encode { group_len, .. } | Stage::Analyse { group_len, .. } = Stage::of(&plan.body) {
+                group_len
+            } else {
+                1
+            };
         4096 + plan.shard_count * (128 + 128 * u64::from(group_len))
     }
 

@@ -29,7 +29,7 @@ pub const TIME_US_MAX: u64 = 1 << 52;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Outline {
-    /// The ffmpeg build and CPU class that ran the trial. All other shards need the same.
+    /// The ffmpeg build and CPU class that ran the trial. The hub pins the job to it.
     pub agent_class: String,
     pub demuxer: Word,
     /// The source time that becomes 0 in the output.
@@ -47,6 +47,9 @@ pub struct Outline {
     /// Number of source frames in each segment.
     #[serde(deserialize_with = "at_most::<_, _, SEGMENTS_MAX>")]
     pub segments: Vec<u32>,
+    /// The duration of each segment.
+    #[serde(deserialize_with = "at_most::<_, _, SEGMENTS_MAX>")]
+    pub segment_us: Vec<u64>,
     /// Number of frames between the start of a segment and the keyframe before it, summed over all segments. They are
     /// decoded but not encoded.
     pub preroll_frames: u64,
@@ -140,6 +143,8 @@ impl Outline {
             && self.packet_count <= u32::MAX.into()
             && (1..=FRAMES_MAX as u64).contains(&self.frame_count())
             && !self.segments.contains(&0)
+            && self.segment_us.len() == self.segments.len()
+            && self.segment_us.iter().all(|us| (1..=TIME_US_MAX).contains(us))
             && self.preroll_frames <= self.frame_count() * self.segments.len() as u64
             && self.tracks.iter().filter(|track| matches!(track.role, Role::Video(_))).count() == 1
             && self.tracks.iter().filter(|track| track.role != Role::Attachment).count() <= TRACKS_MAX

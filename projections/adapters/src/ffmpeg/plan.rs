@@ -2,6 +2,7 @@
 
 use super::estimates;
 use super::outline::{Outline, Role, Track};
+use super::rate_control::{self, Buffer, TrialSizes, bitrate_of, bytes_at};
 use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::source_size::SourceSize;
 use super::spec::{Spec, Subtitle};
@@ -42,7 +43,11 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     let ((probed, outline), encoded) = (outline(probe, blobs)?, encoded_segments(past.stages));
     let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
     check_size(&spec, &outline, &encoded)?;
-    let all = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment { position, frame_count });
+    let all = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment {
+        position,
+        frame_count,
+        bitrate: None,
+    });
     let mut segments: Vec<Segment> = all.filter(|segment| !encoded.contains_key(&segment.position)).collect();
     if segments.is_empty() {
         let files = joinable_files(&spec, &encoded.into_values().collect::<Vec<_>>())?;
@@ -54,6 +59,25 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     // A segment takes seconds, so by default each is a shard.
     let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
     let shard_count = (segments.len() as u64).div_ceil(group_len);
+    if let Some(bitrate) = spec.video.args.bitrate.filter(|_| spec.video.args.two_pass) {
+        let trials = match past.stages.get(1) {
+            Some(analysis) => results::<Vec<TrialSizes>>(analysis).concat(),
+            None if segments.len() == 1 => Vec::from([[OUTPUT_BYTES_MAX; 3]]),
+            None => {
+                let body = Stage::Analyse { summary, segments, group_len: group_len as u32 }.encode();
+                return Ok(Plan { shard_count, last: false, body });
+            }
+        };
+        let cap = Buffer::of(&spec.video.args, &outline).map_or(u32::MAX, |buffer| buffer.rate);
+        let caps = outline.segment_us.iter().map(|us| bytes_at(cap, *us));
+        let sizes = rate_control::allocate(
+            bytes_at(bitrate, outline.duration_us),
+            &Vec::from_iter(trials.into_iter().zip(caps)),
+        );
+        for segment in &mut segments {
+            segment.bitrate = Some(bitrate_of(sizes[segment.position], outline.segment_us[segment.position]));
+        }
+    }
     Ok(Plan {
         shard_count,
         last: false,
@@ -122,7 +146,7 @@ fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summa
 fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedSegment>) -> Result<(), Fault> {
     let frames: u128 = encoded.keys().map(|position| u128::from(outline.segments[*position])).sum();
     let bytes: u128 = encoded.values().filter_map(|segment| segment.file).map(|file| u128::from(file.blob.bytes)).sum();
-    let target = u128::from(spec.video.args.bitrate.unwrap_or(0)) * u128::from(outline.duration_us) / 8_000_000;
+    let target = bytes_at(spec.video.args.bitrate.unwrap_or(0), outline.duration_us).into();
     let video = (bytes * u128::from(outline.frame_count())).checked_div(frames).unwrap_or(target);
     let bytes = u64::try_from(video).unwrap_or(u64::MAX).saturating_add(estimates::pcm_bytes(outline));
     if bytes <= OUTPUT_BYTES_MAX {
@@ -171,26 +195,33 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
 }
 
 fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Option<String> {
-    let target = u128::from(spec.video.args.bitrate?);
+    let args = &spec.video.args;
+    let (target, name) =
+        (u128::from(args.bitrate.or(args.maxrate)?), if args.bitrate.is_some() { "target" } else { "cap" });
     let bytes: u128 = files.iter().map(|file| u128::from(file.blob.bytes)).sum();
     let actual = bytes * 8_000_000 / u128::from(outline.duration_us);
-    (actual.abs_diff(target) * 100 > target * BITRATE_TOLERANCE_PERCENT).then(|| {
+    let miss = if args.bitrate.is_some() { actual.abs_diff(target) } else { actual.saturating_sub(target) };
+    (miss * 100 > target * BITRATE_TOLERANCE_PERCENT).then(|| {
         let [actual, target] = [actual, target].map(|rate| grouped((rate / 1000) as u64));
-        format!("the video's bitrate is {actual} kbit/s, but the target was {target} kbit/s")
+        format!("the video's bitrate is {actual} kbit/s, but the {name} was {target} kbit/s")
     })
 }
 
 /// Builds the payload of a shard.
 pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
-    let (agent_class, operation) = match stage {
-        Stage::Probe(_) => (String::new(), Operation::Probe),
-        Stage::Encode { summary, segments, group_len } => (
-            summary.agent_class,
-            Operation::Encode { probed: summary.probed, segments: group(&segments, group_len, shard).into() },
-        ),
-        Stage::Mux { summary, files } => (summary.agent_class, Operation::Mux { probed: summary.probed, files }),
+    let operation = match stage {
+        Stage::Probe(_) => Operation::Probe,
+        Stage::Analyse { summary, segments, group_len } => {
+            Operation::Analyse { probed: summary.probed, segments: group(&segments, group_len, shard).into() }
+        }
+        Stage::Encode { summary, segments, group_len } => Operation::Encode {
+            probed: summary.probed,
+            segments: group(&segments, group_len, shard).into(),
+            bitrate_max: segments.iter().filter_map(|segment| segment.bitrate).max(),
+        },
+        Stage::Mux { summary, files } => Operation::Mux { probed: summary.probed, files },
     };
-    Payload { format: FORMAT, spec: spec.into(), agent_class, operation }
+    Payload { format: FORMAT, spec: spec.into(), operation }
 }
 
 /// Returns the blobs that the shards of a stage read.
@@ -198,7 +229,9 @@ pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
     let shared = |Summary { probed, .. }: &Summary| [probed.remuxed.unwrap_or(spec.input), probed.outline].into_iter();
     let mut blobs: Vec<Digest> = match stage {
         Stage::Probe(_) => Vec::from([spec.input]),
-        Stage::Encode { summary, .. } => shared(summary).chain([summary.probed.index]).collect(),
+        Stage::Encode { summary, .. } | Stage::Analyse { summary, .. } => {
+            shared(summary).chain([summary.probed.index]).collect()
+        }
         Stage::Mux { summary, files } => shared(summary).chain(files.iter().map(|file| file.blob.digest)).collect(),
     };
     blobs.sort_unstable();

@@ -1,6 +1,6 @@
 //! What the hub can tell about the size of a source before an agent has probed it.
 //!
-//! The frame size is only a hint for the probe's reservation. A header that understates it fails its own job.
+//! The frame size is only a hint for the probe's reservation. If it is too small, the probe is retried with more.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -10,10 +10,10 @@ use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// How much of a Matroska file is searched.
-const HEAD_BYTES: u64 = 64 << 10;
+pub(super) const HEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of boxes that are examined at each level of an MP4 file.
-pub(super) const BOXES_MAX: usize = 64;
-const MATROSKA: [u8; 4] = [0x1a, 0x45, 0xdf, 0xa3];
+pub(super) const BOXES_MAX: usize = 128;
+pub(super) const MATROSKA: [u8; 4] = [0x1a, 0x45, 0xdf, 0xa3];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourceSize {
@@ -84,7 +84,7 @@ fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32,
 }
 
 /// Matches a `PixelWidth` element that is followed by a `PixelHeight` element, each of one or two bytes.
-fn matroska_frame(bytes: &[u8]) -> Option<(u32, u32)> {
+pub(super) fn matroska_frame(bytes: &[u8]) -> Option<(u32, u32)> {
     fn side(bytes: &[u8], id: u8) -> Option<(u32, &[u8])> {
         match bytes.strip_prefix(&[id])? {
             [0x81, side, rest @ ..] => Some(((*side).into(), rest)),

@@ -54,6 +54,14 @@ pub struct Args {
     /// Bits per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bitrate: Option<u32>,
+    #[serde(skip_serializing_if = "Not::not")]
+    pub two_pass: bool,
+    /// Bits per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maxrate: Option<u32>,
+    /// Bits. After validation, it is set if `maxrate` is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bufsize: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub qp: Option<u8>,
     #[serde(skip_serializing_if = "Not::not")]
@@ -117,9 +125,7 @@ impl Spec {
         spec.video.check_filters(faults);
         spec.video.check_size(faults);
         spec.check_audio(faults);
-        if spec.container == Container::Webm {
-            spec.check_webm(faults);
-        }
+        spec.check_container(faults);
         Some(spec)
     }
 
@@ -137,13 +143,21 @@ impl Spec {
         }
     }
 
-    fn check_webm(&self, faults: &mut Faults) {
-        if !matches!(self.video.codec, VideoCodec::Vp9 | VideoCodec::SvtAv1) {
-            let detail = format!("`webm` does not support `{}`", self.video.codec.name());
-            let fix = "use `video.codec=libvpx-vp9`, `video.codec=libsvtav1` or `container=mkv`";
+    fn check_container(&self, faults: &mut Faults) {
+        let is_royalty_free = matches!(self.video.codec, VideoCodec::Vp9 | VideoCodec::SvtAv1);
+        let fix = match self.container {
+            Container::Webm if !is_royalty_free => {
+                Some("use `video.codec=libvpx-vp9`, `video.codec=libsvtav1` or `container=mkv`")
+            }
+            // The trial must not be left to find this out, because SVT-AV1 hangs if the muxer fails.
+            Container::Mov if is_royalty_free => Some("use `container=mp4` or `container=mkv`"),
+            _ => None,
+        };
+        if let Some(fix) = fix {
+            let detail = format!("`{}` does not support `{}`", self.container.name(), self.video.codec.name());
             faults.add("/spec/video/codec", "unsupported-codec", detail, fix);
         }
-        for (i, audio) in self.audio.iter().flatten().enumerate() {
+        for (i, audio) in self.audio.iter().flatten().enumerate().filter(|_| self.container == Container::Webm) {
             if !matches!(audio.codec, AudioCodec::Opus | AudioCodec::Copy | AudioCodec::Drop) {
                 let detail = format!("`webm` does not support `{}`", audio.codec.name());
                 let fix = "use the codec libopus, or `container=mkv`";
@@ -240,6 +254,23 @@ impl Args {
             faults.add(format!("/spec/video/args/{second}"), "conflicting", detail, "remove one of them");
         }
         self.crf = self.crf.filter(|_| modes.first().is_none_or(|mode| *mode == "crf"));
+        let can_be_capped = self.crf.is_some() || self.bitrate.is_some() && codec != VideoCodec::SvtAv1;
+        for (name, is_met, needed) in [
+            ("two_pass", self.bitrate.is_some(), "`bitrate`"),
+            ("bufsize", self.maxrate.is_some(), "`maxrate`"),
+            ("maxrate", can_be_capped, if codec == VideoCodec::SvtAv1 { "`crf`" } else { "`crf` or `bitrate`" }),
+            ("maxrate", self.bitrate <= self.maxrate, "a `bitrate` that is no higher"),
+        ] {
+            if is_given(&name) && !is_met {
+                faults.add(
+                    format!("/spec/video/args/{name}"),
+                    "conflicting",
+                    format!("`{name}` needs {needed}"),
+                    &format!("use {needed}, or remove `{name}`"),
+                );
+            }
+        }
+        self.bufsize = self.bufsize.or(self.maxrate.map(|rate| (2 * rate).min(super::rate_control::BITRATE_MAX)));
         // In x264, `qp=0` means lossless.
         if codec == VideoCodec::X264 && self.qp == Some(0) {
             (self.qp, self.lossless) = (None, true);

@@ -10,7 +10,7 @@ use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Format version of plans and payloads.
-pub const FORMAT: u8 = 1;
+pub const FORMAT: u8 = 2;
 /// Maximum size of the output, which is that of any blob.
 pub const OUTPUT_BYTES_MAX: u64 = 64 << 30;
 /// Maximum size of the packet index.
@@ -30,6 +30,8 @@ pub enum Stage {
     Probe(SourceSize),
     /// Each shard encodes `group_len` of `segments`, which are all of the video's, a sample of them, or the rest.
     Encode { summary: Summary, segments: Vec<Segment>, group_len: u32 },
+    /// The first of two passes: each shard measures how hard its segments are to compress.
+    Analyse { summary: Summary, segments: Vec<Segment>, group_len: u32 },
     /// One shard joins the segments and adds all other tracks.
     Mux { summary: Summary, files: Vec<SegmentFile> },
 }
@@ -56,6 +58,8 @@ pub struct Segment {
     pub position: usize,
     /// Number of source frames.
     pub frame_count: u32,
+    /// Its own target in the second of two passes, in bits per second.
+    pub bitrate: Option<u32>,
 }
 
 /// Returns the segments that an encode shard works on.
@@ -93,8 +97,6 @@ pub struct Payload {
     pub format: u8,
     /// The job's [`Spec`](super::spec::Spec), as canonical JSON.
     pub spec: Vec<u8>,
-    /// The agent class that must run the shard, or empty for any.
-    pub agent_class: String,
     pub operation: Operation,
 }
 
@@ -114,10 +116,12 @@ impl Payload {
 pub enum Operation {
     /// Result: [`ProbeResult`].
     Probe,
-    /// Result: a list of [`EncodedSegment`].
-    Encode { probed: ProbeResult, segments: Vec<Segment> },
+    /// Result: a list of [`EncodedSegment`]. `bitrate_max` is the highest [`Segment::bitrate`] of the whole video.
+    Encode { probed: ProbeResult, segments: Vec<Segment>, bitrate_max: Option<u32> },
     /// Result: [`MuxResult`].
     Mux { probed: ProbeResult, files: Vec<SegmentFile> },
+    /// Result: a list of [`TrialSizes`](super::rate_control::TrialSizes).
+    Analyse { probed: ProbeResult, segments: Vec<Segment> },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,6 +1,9 @@
-//! Input and result checks. They read no media: whether a file holds the right frames is left to spot checks.
+//! Input and result checks. They decode no media: whether a file holds the right frames is left to spot checks.
 
+use super::codec::Container;
+use super::container::holds_video;
 use super::outline::{FRAMES_MAX, Outline};
+use super::rate_control::TrialSizes;
 use super::source_size::{BOXES_MAX, boxes};
 use super::stages::{
     BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Segment, Stage, group,
@@ -18,6 +21,8 @@ pub const CHECK_FRAMES: u32 = 1 << 1;
 pub const CHECK_SIZE: u32 = 1 << 2;
 /// The outline is invalid, or contradicts the index.
 pub const CHECK_OUTLINE: u32 = 1 << 3;
+/// A file is not a complete video in the job's container, with the planned size and number of frames.
+pub const CHECK_CONTAINER: u32 = 1 << 4;
 
 /// Magic bytes of playlists and manifests.
 const PLAYLISTS: [&[u8]; 4] = [b"#EXTM3U", b"ffconcat", b"<?xml", b"<MPD"];
@@ -83,6 +88,10 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
             bit(encoded.len() != planned.len() || !encoded.iter().zip(planned).all(adds_up), CHECK_FRAMES)
                 | bit(is_too_large, CHECK_SIZE)
         }
+        Stage::Analyse { segments, group_len, .. } => {
+            let count = decode::<Vec<TrialSizes>>(result).map(|trials| trials.len());
+            bit(count != Some(group(segments, *group_len, shard).len()), CHECK_FORM)
+        }
         Stage::Mux { files, .. } => {
             let Some(muxed) = decode::<MuxResult>(result) else { return CHECK_FORM };
             let media: u64 = files.iter().map(|file| file.blob.bytes.saturating_sub(SEGMENT_HEADER_BYTES)).sum();
@@ -91,15 +100,18 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     }
 }
 
-/// Returns the media files that a result refers to.
-fn files(stage: &Stage, result: &[u8]) -> Vec<BlobRef> {
+/// Returns the media files that a result refers to, each with its number of frames.
+fn files(stage: &Stage, result: &[u8]) -> Vec<(BlobRef, u64)> {
     match stage {
-        Stage::Probe(_) => Vec::new(),
+        Stage::Probe(_) | Stage::Analyse { .. } => Vec::new(),
         Stage::Encode { .. } => {
             let encoded = decode::<Vec<EncodedSegment>>(result).unwrap_or_default();
-            encoded.iter().filter_map(|segment| Some(segment.file?.blob)).collect()
+            encoded.iter().filter_map(|segment| Some((segment.file?.blob, segment.file?.frame_count.into()))).collect()
         }
-        Stage::Mux { .. } => decode::<MuxResult>(result).map(|muxed| muxed.output).into_iter().collect(),
+        Stage::Mux { files, .. } => {
+            let frame_count = files.iter().map(|file| u64::from(file.frame_count)).sum();
+            decode::<MuxResult>(result).map(|muxed| (muxed.output, frame_count)).into_iter().collect()
+        }
     }
 }
 
@@ -109,7 +121,7 @@ fn probe_result(stage: &Stage, result: &[u8]) -> Option<ProbeResult> {
 
 /// Returns the blobs that a result refers to.
 pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
-    let mut digests: Vec<Digest> = files(stage, result).iter().map(|file| file.digest).collect();
+    let mut digests: Vec<Digest> = files(stage, result).iter().map(|(file, _)| file.digest).collect();
     if let Some(probed) = probe_result(stage, result) {
         digests.extend([probed.outline, probed.index].into_iter().chain(probed.remuxed));
     }
@@ -119,15 +131,19 @@ pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
 }
 
 /// Runs the checks that need blobs.
-pub fn check_blobs(stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
+pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     if let Some(probed) = probe_result(stage, result) {
         let index_bytes = blobs.bytes(&probed.index)?;
         let fits_index = |outline: Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
         return Ok(bit(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
     }
-    for file in files(stage, result) {
+    let (Stage::Encode { summary, .. } | Stage::Mux { summary, .. }) = stage else { return Ok(0) };
+    for (file, frame_count) in files(stage, result) {
         if blobs.bytes(&file.digest)? != file.bytes {
             return Ok(CHECK_SIZE);
+        }
+        if !holds_video(file, container, (summary.output.width, summary.output.height), frame_count, blobs)? {
+            return Ok(CHECK_CONTAINER);
         }
     }
     Ok(0)

@@ -94,6 +94,7 @@ pub fn describe() -> Kind {
         ),
         optional("name", name(), "The function's name, for display."),
         with_default("env", command::environment(), json!({}), "Environment variables."),
+        command::environment_values(),
         with_default("seed", Type::Seed, 0, "Determines each call's `FORGE_SEED`."),
     ];
     Kind {

@@ -89,7 +89,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        5
+        6
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -100,7 +100,8 @@ impl Adapter for Python {
         }
         let read = faults.finish(read)?;
         let sources = [&read.function, &read.items].into_iter().filter_map(Source::blob);
-        let inputs: BTreeSet<Digest> = sources.chain(read.modules).chain(read.objects.iter().copied()).collect();
+        let inputs: BTreeSet<Digest> =
+            sources.chain(read.modules).chain(read.env_values).chain(read.objects.iter().copied()).collect();
         Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
     }
 

@@ -50,7 +50,9 @@ impl Payload {
             Some(spec) => serde_json::from_slice(spec),
             None => serde_json::from_slice(&blobs.whole(&self.spec, INLINE_BYTES_MAX as u64)?),
         };
-        spec.map_err(|error| Fault::new("bad-payload", format!("invalid spec: {error}")))
+        let mut spec: Spec = spec.map_err(|error| Fault::new("bad-payload", format!("invalid spec: {error}")))?;
+        crate::command::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
+        Ok(spec)
     }
 
     /// Returns the calls of a batch of `count` tasks that starts with this one, of which there is at least one. It

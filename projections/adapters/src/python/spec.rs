@@ -27,6 +27,9 @@ pub struct Spec {
     /// The function's name, for display.
     pub name: Option<String>,
     pub env: BTreeMap<String, String>,
+    /// See [`command::variables`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub env_values: Option<Digest>,
     pub seed: u64,
     /// Its time limit applies to each call.
     #[serde(flatten)]

@@ -61,7 +61,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     })?;
 
     super::dependencies::admit(world, e, adapter)?;
-    check_inputs_exist(world, e)?;
+    check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
     tasks::reuse::admit(world, e, adapter)?;
     check_verifiable(world, e, adapters)?;
     check_project_limits(
@@ -147,7 +147,11 @@ fn check_verify(verify: Option<Verify>) -> Admitted {
 /// # Errors
 /// One fault per missing blob, at the field that refers to it.
 pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
-    let missing = e.inputs.iter().filter(|digest| world.tenants.blobs().visible(e.project, digest).is_none());
+    check_inputs(e, |digest| world.tenants.blobs().visible(e.project, digest).is_some())
+}
+
+fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted {
+    let missing = e.inputs.iter().filter(|digest| !exists(digest));
     let fault = |digest: &Digest| FieldFault {
         pointer: format!(
             "/spec{}",
@@ -209,9 +213,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             "this verification needs matching agents from {needed} providers, but those connected are from {}",
             providers.len()
         ),
-        fix: Some(
-            "connect agents from another provider, or use mode `redundant`, which any second agent can satisfy".into()
-        ),
+        fix: Some("connect agents from another provider, or leave out `verify`".into()),
     }]))
 }
 
@@ -315,6 +317,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
         EffectFailure::Reported(Diagnostic { code, text }) => {
             code.len() <= NAME_BYTES_MAX && text.len() <= limits::ATTEMPT_LOG_BYTES_MAX
         }
+        EffectFailure::WrongOutput(suspects) => suspects.is_canonical(),
         EffectFailure::Memory { pointer, .. } => pointer.len() <= NAME_BYTES_MAX,
         _ => true,
     };

@@ -1,9 +1,10 @@
 //! How the events of a job's life cycle affect the subsystems.
 
 use super::funding;
-use crate::adapter::{Adapters, Inputs, Plan, TaskNeeds};
+use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{EFFECT_TRIES_MAX, JobState, Progress, Stage};
 use crate::rules::tasks;
+use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
 use forge_event::*;
@@ -51,7 +52,10 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
-    let demand = world.demand_of(&job.submitted, job.consent);
+    let mut demand = world.demand_of(&job.submitted, job.consent.clone());
+    demand.required.software.extend_from_slice(&job.builds);
+    let (reliance, verify) = (Reliance::of(adapter, spec, &plan), job.submitted.verify);
+    let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
     // A shard of a built-in kind typically reads only one of the job's blobs.
     let inputs = &job.submitted.inputs;
     let sizes = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest)).map(|blob| blob.bytes);
@@ -67,6 +71,13 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
         needs: adapter.tasks().map_or_else(built_in, |tasks| tasks.needs(&e.plan_body)).into(),
         added_spec: None,
+        submitter: job.by.key,
+        reliance,
+        checks_percent: if has_only_anchors {
+            ordered_checks_percent(verify)
+        } else {
+            quoted_checks_percent(verify, reliance)
+        },
         shard_cost_ns,
         demand: demand.for_stage(adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
     };
@@ -129,7 +140,11 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
         job.valid_stages().flat_map(|(stage, _)| world.aggregation.accumulators().contributors((e.job, stage)));
     let agents = agents.filter(|agent| !world.verification.trust().is_removed(*agent));
     let providers: BTreeSet<ProviderId> = agents.map(|agent| world.agents[agent].provider).collect();
-    world.verification.job_succeeded(e.job, job, providers.len() as u32);
+    let decisive = job.valid_stages().filter(|(_, stage)| job.is_decisive(stage.shards.first));
+    let is_unconfirmed = decisive
+        .flat_map(|(stage, _)| world.aggregation.accumulators().unchecked_agents((e.job, stage)))
+        .any(|agent| !world.agents[agent].anchor);
+    world.verification.job_succeeded(e.job, job, providers.len() as u32, is_unconfirmed);
     world.batch.because(job.result.as_ref().map(|result| result.reduced));
     finish(world, e.job, JobState::Succeeded, None);
 }
@@ -140,6 +155,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     let requeued = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
     let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
         Failure::Deadline(_) => None,
+        Failure::Unconfirmed => Some(world.jobs[e.job].updated),
         Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(requeued),
         Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
         Failure::Credits { .. }

@@ -4,6 +4,7 @@ use super::funding::reservation;
 use super::obstacle::too_large_task;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
+use crate::rules::verification::doubts;
 use forge_event::*;
 
 /// Finishes the jobs whose result documents arrived in this batch.
@@ -12,6 +13,11 @@ pub fn successes(d: &mut Decider<'_>) {
         let Some((job, result)) = d.world.jobs.open(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };
+        // There was no room to check again everything that a discredited agent had confirmed.
+        if job.is_critical() && d.world.verification.of_job(id).missed_count > 0 {
+            fail(d, id, Failure::Unconfirmed);
+            continue;
+        }
         let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
         let (version, digest, bytes, evidence) = (result.version, result.digest, result.bytes, job.evidence);
         d.emit(JobSucceeded { job: id, version, digest, bytes, structural, evidence });
@@ -33,13 +39,20 @@ pub fn cancellations(d: &mut Decider<'_>) {
 /// Fails the jobs whose effect failed or whose deadline has passed.
 pub fn failures(d: &mut Decider<'_>) {
     for pending in d.world.batch.pending_failures.clone() {
-        fail(d, pending.job, pending.failure);
+        fail_unless_misled(d, pending.job, pending.failure);
     }
     while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at)
         && !d.is_full()
     {
         let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms().unwrap_or(0);
         fail(d, job, Failure::Deadline(DurationMs(limit_ms)));
+    }
+}
+
+/// Fails a job unless a wrong result may have caused the failure.
+pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
+    if !doubts::investigate(d, job, &failure) {
+        fail(d, job, failure);
     }
 }
 

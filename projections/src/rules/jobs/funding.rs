@@ -3,17 +3,16 @@
 use super::escrow::Escrow;
 use crate::adapter::Adapters;
 use crate::jobs::Job;
-use crate::verification::ordered_checks_percent;
 use crate::world::World;
 use forge_event::*;
 
-/// Returns the price of an open job's current stage, including the spot checks that its client ordered.
+/// Returns the price of an open job's current stage, including the spot checks that its client pays for.
 ///
 /// Returns `None` if the job has no plan or no price.
 pub(crate) fn stage_price(world: &World, id: JobId) -> Option<Credits> {
     let job = &world.jobs[id];
     let results = world.ledger.stage_charge(id, job)?.0;
-    Some(Credits(results + results * u128::from(ordered_checks_percent(job.submitted.verify)) / 100))
+    Some(Credits(results + results * u128::from(job.current_stage().1.checks_percent) / 100))
 }
 
 /// Returns [`stage_price`], less what the job has already paid for discarded stages.

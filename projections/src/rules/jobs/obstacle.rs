@@ -38,7 +38,7 @@ impl Obstacle {
         let closest: Vec<AgentId> = passed.iter().filter(|(_, count)| *count == most).map(|(id, _)| *id).collect();
         let condition = conditions.get(most)?;
         Some(match &condition.test {
-            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?.project, &closest),
+            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest),
             Test::Meets(part) => {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
@@ -53,7 +53,8 @@ impl Obstacle {
     }
 }
 
-fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[AgentId]) -> Obstacle {
+fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
+    let project = needed.project;
     let (detail, remedies) = match refusal {
         Refusal::Owner => {
             let mut detail = format!("no agent's owner has allowed the commands of project {project}");
@@ -78,6 +79,20 @@ fn refused(world: &World, refusal: Refusal, project: ProjectId, closest: &[Agent
             format!("the job needs the network, but no agent that runs the commands of project {project} allows it"),
             vec![Remedy::AllowNetwork(project)],
         ),
+        Refusal::Secret => {
+            let lacking = |id: &AgentId| {
+                let given = &world.agents[*id].capabilities.commands;
+                Vec::from_iter(
+                    needed.secrets.iter().filter(|name| !given.provides(name, project, &needed.project_name)).cloned(),
+                )
+            };
+            let lacking = closest.iter().map(lacking).min_by_key(Vec::len).unwrap_or_default();
+            let detail = format!(
+                "no agent provides all of the job's secrets for project {project} (missing: {})",
+                lacking.join(", ")
+            );
+            (detail, lacking.into_iter().map(Remedy::ProvideSecret).collect())
+        }
         Refusal::Quarantine => (
             format!("every agent that may run the commands of project {project} is quarantined or removed"),
             vec![Remedy::ReleaseAgent],

@@ -60,7 +60,7 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
     ensure(grant.role.is_work(), || reject("the attempt is a spot check"))?;
     // Part of a shard is never recomputed, so only an anchor's checkpoint is trusted, unless the job is unverified.
     let is_trusted = world.agents[e.agent].anchor || world.jobs[e.job].submitted.verify == Some(Verify::None);
-    ensure(is_trusted, || reject("it could not be verified"))?;
+    ensure(is_trusted && !world.jobs[e.job].is_critical(), || reject("it could not be verified"))?;
     let (_, remaining) =
         world.remaining_cells(e.job, e.shard, adapters).ok_or_else(|| reject("the shard cannot be resumed"))?;
     let (partial, left) = (world.aggregation.partial_shards(), remaining.end - remaining.start);

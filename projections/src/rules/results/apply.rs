@@ -6,7 +6,7 @@ use crate::jobs::Progress;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::retirement;
 use crate::rules::scheduling::apply::end_without_result;
-use crate::rules::verification::{recall, sampling, spot_checks, trust};
+use crate::rules::verification::{outsiders, recall, sampling, spot_checks, trust};
 use crate::rules::{blobs, metering, payments, tasks};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
@@ -144,6 +144,10 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     if world.agents[agent].anchor {
         work.iter().for_each(|(result, _)| trust::resolve_probe(world, result.lease.job, result.lease.shard));
     }
+    // Part of a shard cannot be confirmed, so one that needs it is computed again as a whole.
+    let shards = work.iter().map(|(result, _)| (result.lease.job, result.lease.shard));
+    let parts = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
+    let unconfirmable = Vec::from_iter(parts.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));
     sampling::sample(world, &work, adapters);
     of(Outcome::AcceptedSpotCheck).for_each(|(answer, _)| spot_checks::answered(world, answer));
 
@@ -158,6 +162,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
         world.jobs.advance(job, Progress::Folded, shards.len() as u64);
         spot_checks::try_finish_stage(world, job);
     }
+    unconfirmable.into_iter().for_each(|(job, _)| recall::recall_results(world, agent, job, adapters));
 }
 
 /// Folds the checkpoint of a lost attempt, so that the next attempt starts after it.

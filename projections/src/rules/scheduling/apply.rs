@@ -4,7 +4,7 @@ use super::assign::terms;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
-use crate::rules::verification::trust;
+use crate::rules::verification::{outsiders, trust};
 use crate::rules::{blobs, metering, results, tasks};
 use crate::scheduler::LeaseEnd;
 use crate::world::{EndedLease, World};
@@ -14,6 +14,10 @@ use forge_event::*;
 const QUOTED_BYTES_MAX: usize = 1024;
 
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
+    if world.jobs[e.job].is_unpinned() {
+        let builds = outsiders::builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
+        world.jobs.pin(e.job, builds);
+    }
     let (now, count, job) = (world.now(), e.shards.count(), &world.jobs[e.job]);
     // The cause is whichever came later: the shard becoming available, or the agent becoming free.
     let freed_by = world.scheduler.workers()[e.agent].freed_by;
@@ -40,7 +44,9 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
-    let is_failure = reason != RequeueReason::HandedBack && !reason.is_planned_stop() && !is_withdrawn;
+    let is_failure = !matches!(reason, RequeueReason::HandedBack | RequeueReason::Underestimated)
+        && !reason.is_planned_stop()
+        && !is_withdrawn;
     // An agent is not to blame for leases that are revoked because their job has finished.
     let blames_agent = is_failure && (reason != RequeueReason::Revoked || world.jobs[job].ended.is_none());
     let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
@@ -123,6 +129,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let reason = match e.code.as_str() {
         ShardReportedFailed::DISK_FULL => RequeueReason::DiskFull,
         ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].metering.is_some() => RequeueReason::HandedBack,
+        _ if raise_reservation(world, e) => RequeueReason::Underestimated,
         _ => RequeueReason::Failed,
     };
     let end =
@@ -131,6 +138,31 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
     }
+}
+
+/// Doubles the resource that a shard of a built-in kind has run out of, and returns whether it could get more.
+fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
+    let resource: fn(&mut Resources) -> &mut u64 = match e.code.as_str() {
+        ShardReportedFailed::OUT_OF_MEMORY => |resources| &mut resources.memory_bytes,
+        ShardReportedFailed::SCRATCH_LIMIT => |resources| &mut resources.scratch_bytes,
+        _ => return false,
+    };
+    let mut is_raised = false;
+    for shard in e.shards.iter() {
+        let Some(work) = world.scheduler.work(e.job).filter(|_| world.jobs[e.job].tasks.is_none()) else { break };
+        let mut resources = work.demand(&world.jobs[e.job], shard).resources();
+        let most =
+            outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));
+        let bytes = resource(&mut resources);
+        // A spot check can outlive its result.
+        let is_queued = work.unassigned.iter().any(|run| (run.next..=run.last).contains(&shard));
+        if (1..most).contains(bytes) && !is_queued {
+            *bytes = bytes.saturating_mul(2).min(most);
+            world.scheduler.raise(e.job, shard, resources);
+            is_raised = true;
+        }
+    }
+    is_raised
 }
 
 pub fn requeued(world: &mut World, e: &ShardRequeued) {

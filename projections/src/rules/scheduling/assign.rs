@@ -1,19 +1,20 @@
-//! Assigning work: retries first, then speculative attempts, then new shards in fair-share order.
+//! Assigning work: retries first, even before spot checks, then speculative attempts, then new shards in fair-share order.
 //!
 //! When shards do not fit, agents are withheld for them: those further back in line may not reserve anything there, or a
 //! stream of small shards would starve a large one. Prefetched shards may still use the idle cores.
 
 use super::crashes;
-use super::retry::candidates;
+use super::retry::{candidates, failed_by};
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
 use crate::rules::metering::{affordable_count, reserve_for};
+use crate::rules::verification::outsiders;
 use crate::scheduler::{Retry, Terms, UnassignedRun};
 use crate::world::World;
 use alloc::collections::{BTreeSet, BinaryHeap};
 use alloc::vec::Vec;
-use core::cell::Cell;
+use core::cell::{Cell, LazyCell};
 use core::cmp::Reverse;
 use forge_event::*;
 
@@ -47,7 +48,6 @@ pub fn withhold_for_new(d: &mut Decider<'_>) -> BTreeSet<AgentId> {
 /// `withheld_for_new` is what [`withhold_for_new`] returned in this batch.
 pub fn assign_work(d: &mut Decider<'_>, withheld_for_new: &BTreeSet<AgentId>) {
     if d.world.scheduler.workers().any_ready() {
-        assign_retries(d);
         assign_speculative(d);
         // New shards withhold these agents again when it is their turn.
         d.withheld.retain(|id| !withheld_for_new.contains(id));
@@ -101,7 +101,7 @@ pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand:
 /// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
 ///
 /// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
-/// take.
+/// take. For a decisive shard that no agent has failed, it prefers an idle anchor, whose result needs no confirmation.
 pub(super) fn place(
     d: &Decider<'_>,
     (id, shard): (JobId, ShardIndex),
@@ -109,8 +109,13 @@ pub(super) fn place(
     is_eligible: impl Fn(AgentId) -> bool,
 ) -> Option<(AgentId, u64)> {
     let world = &*d.world;
-    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent);
     let (job, passed_over) = (&world.jobs[id], Cell::new(0));
+    let acceptable = LazyCell::new(|| outsiders::acceptable_builds(d, id, demand));
+    let has_builds = |agent| match job.is_unpinned() {
+        true => acceptable.contains(&outsiders::builds_of(world, job, agent)),
+        false => job.builds.iter().all(|build| world.agents[agent].capabilities.software.contains(build)),
+    };
+    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_builds(agent);
     let stays_for =
         |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.at.after(time) <= at);
     let best_staying = |time| {
@@ -122,6 +127,21 @@ pub(super) fn place(
     let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => best_staying(limit).or_else(|| best_staying(job.task_times.typical())).unwrap_or(best),
+        None if job.is_decisive(shard)
+            && !job.is_critical()
+            && !world.agents[best].anchor
+            && failed_by(world, id, shard).is_empty() =>
+        {
+            let workers = world.scheduler.workers();
+            let is_idle = |id| {
+                workers[id].room_for(demand) > 0 && workers[id].is_idle_for(demand) && !workers[id].has_been_slow()
+            };
+            world
+                .agents
+                .anchors()
+                .find(|id| is_idle(*id) && workers.meets(*id, demand) && is_usable(*id))
+                .unwrap_or(best)
+        }
         None => best,
     };
     Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
@@ -137,7 +157,10 @@ fn even_share(world: &World, demand: &Demand, count: u64) -> u64 {
     count.div_ceil(world.scheduler.workers().ready_count(demand).max(1))
 }
 
-fn assign_retries(d: &mut Decider<'_>) {
+pub fn assign_retries(d: &mut Decider<'_>) {
+    if !d.world.scheduler.workers().any_ready() {
+        return;
+    }
     let ready: Vec<_> = d.world.scheduler.ready_retries(d.world.at).take(RETRIES_SEEN_MAX).collect();
     let (is_cut_short, mut ready) = (ready.len() == RETRIES_SEEN_MAX, ready.into_iter().peekable());
     while let Some((ready_at, job, shard)) = ready.next()
@@ -261,10 +284,9 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
         let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
         let has_room = !speculation.has_newer(job, shard, grant.attempt) && speculation.has_room(job, shard);
-        let needs_more = world
-            .scheduler
-            .work(job)
-            .is_some_and(|work| work.task_history(shard).memory_bytes.is_some() || work.batch_of(shard).count() > 1);
+        let needs_more = world.scheduler.work(job).is_some_and(|work| {
+            work.task_history(shard).memory_bytes.is_some() || work.is_raised(shard) || work.batch_of(shard).count() > 1
+        });
         if is_progressing || !has_room || needs_more || retry.is_some_and(Retry::is_suspect) {
             continue;
         }

@@ -60,9 +60,11 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     };
     let (target, _) = place(d, (id, shard), &demand, is_idle)?;
     let elapsed_us = d.world.at.since(grant.assigned_at).0.saturating_mul(1000);
-    let remaining_us = scheduler.download_us(job, shard, holder).saturating_sub(elapsed_us);
+    // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
+    let download_us = scheduler.download_us(job, shard, holder);
+    let (remaining_us, overdue_us) = (download_us.abs_diff(elapsed_us), elapsed_us.saturating_sub(download_us));
     // The holder may be installing software, which an agent that is new to the job would have to do as well.
-    let setup_us = if workers[target].last_job == Some(id) { 0 } else { REMAINING_US_MIN };
+    let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let needed_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
     // Until the next report, a short task in a queue that moves has long been started.

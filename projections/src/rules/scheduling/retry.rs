@@ -3,8 +3,9 @@
 use crate::adapter::Adapter;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
-use crate::rules::jobs::decide::fail;
+use crate::rules::jobs::decide::{fail, fail_unless_misled};
 use crate::rules::tasks;
+use crate::rules::verification::outsiders::needs_confirmation;
 use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -50,7 +51,10 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     let (world, job) = (&*d.world, &d.world.jobs[id]);
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&Diagnostic| {
-        would_recur(adapter, &reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
+        !is_excused(reason)
+            && would_recur(adapter, &reported.code)
+            && attempts >= PERMANENT_ATTEMPTS
+            && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
     // A client that sets its own limit of attempts wants to hear about any failure.
@@ -64,10 +68,12 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
         d.emit(ShardSkipped { job: id, shards: e.shards });
     } else if let Some(last) = permanent.cloned() {
-        fail(d, id, Failure::Permanent { shard: first, attempts, last });
+        fail_unless_misled(d, id, Failure::Permanent { shard: first, attempts, last });
     } else if reason == RequeueReason::DiskFull && fits_no_disk(world, id, first) {
         fail(d, id, Failure::Attempts { shard: first, attempts: FULL_DISK_ATTEMPTS_MAX, reason, last: reported });
-    } else if is_exhausted || attempt >= LAST_ATTEMPT {
+    } else if is_exhausted && attempt < LAST_ATTEMPT {
+        fail_unless_misled(d, id, Failure::Attempts { shard: first, attempts, reason, last: reported });
+    } else if attempt >= LAST_ATTEMPT {
         fail(d, id, Failure::Attempts { shard: first, attempts, reason, last: reported });
     } else if retry_count > RETRIES_MAX {
         fail(d, id, Failure::TooManyRetries { count: retry_count, limit: RETRIES_MAX });
@@ -96,13 +102,18 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
         let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
+        // Part of a shard cannot be confirmed.
+        let is_usable = is_usable
+            && !candidates(world, e.job, shard)
+                .take(AGENTS_SEEN_MAX)
+                .any(|id| needs_confirmation(world, (e.job, shard), id));
         is_usable.then_some(ShardResumed { job: e.job, shard, agent: checkpoint.agent, attempt: e.attempt, from })
     };
     e.shards.iter().filter_map(resume).collect()
 }
 
 /// Returns the agents that recently failed a shard.
-fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
+pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
     world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
 }
 

@@ -20,6 +20,14 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     let (job, reject) =
         (open_job(world, by, e.job, ACTION)?, |reason: &str| Rejection::invalid_transition(ACTION, reason));
     job.require_room_for_tasks()?;
+    // A task's agent can read all that its job holds.
+    let (blobs, project) = (world.tenants.blobs(), job.project());
+    let is_private = |digest| blobs.get(project, &digest).is_some_and(|blob| blob.is_private);
+    let is_shared = job.stages.iter().any(|stage| stage.submitter != by.and_then(|by| by.key));
+    let held = || blobs.held_by(project, e.job).into_iter().map(|(digest, _)| digest);
+    ensure(!is_shared || !held().chain(e.inputs.iter().copied()).any(is_private), || {
+        reject("if a job sets environment variables, all of its tasks must come from one API key")
+    })?;
     ensure(e.count > 0 && e.spec.len() + e.plan_body.len() <= limits::INLINE_BYTES_MAX, || {
         Rejection::invalid(
             "/spec",
@@ -32,8 +40,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     ensure(adapter.policy(&e.spec) == adapter.policy(&job.submitted.spec), || {
         Rejection::out_of_range("/spec", "added tasks must have the job's options and need the same software")
     })?;
-    if let Some(digest) = e.inputs.iter().find(|digest| world.tenants.blobs().visible(job.project(), digest).is_none())
-    {
+    if let Some(digest) = e.inputs.iter().find(|digest| world.tenants.blobs().usable(job.project(), digest).is_none()) {
         return Err(Rejection::not_found(format!("blob {digest}")));
     }
     let bytes: usize = job.stages.iter().map(|stage| stage.spec(&job.submitted).len() + stage.plan_body.len()).sum();
@@ -67,8 +74,9 @@ fn stage(job: &Job, e: &TasksAdded, planned: EventIndex, adapters: &dyn Adapters
     }
 }
 
-pub fn added(world: &mut World, e: &TasksAdded, adapters: &dyn Adapters) {
-    let stage = stage(&world.jobs[e.job], e, world.batch.index, adapters);
+pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) {
+    let stage =
+        Stage { submitter: by.and_then(|by| by.key), ..stage(&world.jobs[e.job], e, world.batch.index, adapters) };
     let shards = stage.shards;
     world.jobs.add_tasks(e.job, stage);
     world.tenants.blobs_mut().hold_inputs(world.jobs[e.job].project(), e.job, &e.inputs);

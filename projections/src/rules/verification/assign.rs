@@ -3,12 +3,13 @@
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get most
 //! of its checks.
 
+use super::outsiders::{available, demand_of_check, is_outsider};
 use super::verdicts::abandon;
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::assign::{assign, may_use};
-use crate::verification::{SpotCheck, providers_needed};
+use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,8 @@ use forge_event::*;
 const CHECKS_SEEN_MAX: usize = 256;
 /// A check is abandoned after this many agents have taken it without answering.
 const UNANSWERED_MAX: usize = 3;
+/// The same for a required check, which can go to one agent several times.
+const REQUIRED_UNANSWERED_MAX: usize = 6;
 /// Maximum number of jobs per batch for which all connected agents are searched.
 const FULL_SEARCHES_MAX: usize = 4;
 /// The size of the random sample of agents that is tried first.
@@ -55,6 +58,7 @@ enum Checker {
 pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let ready = d.world.verification.spot_checks().ready(d.world.at, CHECKS_SEEN_MAX, Random(d.world.batch.seed()));
     let (mut busy_jobs, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), Pending::default());
+    let mut searches_left = FULL_SEARCHES_MAX;
     for &(job, shard) in ready.iter().filter(|check| seen.insert(**check)) {
         if !d.may_assign() {
             break;
@@ -64,25 +68,33 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         if check.ready_at.is_none() || busy_jobs.contains(&job) && !check.is_disputed() {
             continue;
         }
-        let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < UNANSWERED_MAX);
-        match attempt.map(|attempt| (attempt, choose(d, &check, busy_jobs.len() < FULL_SEARCHES_MAX, &pending))) {
+        let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
+        let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < unanswered_max);
+        // A required check can wait for a long time, so it must not use up the searches of the others.
+        let search_all = check.is_required || searches_left > 0;
+        let mut eligibility = Eligibility::of(d.world, &check);
+        match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, search_all, &pending))) {
             Some((_, Checker::Busy)) => {
-                busy_jobs.insert(job);
-                if let Some(eligibility) = Eligibility::of(d.world, &check) {
-                    let workers = d.world.scheduler.workers();
-                    workers.withhold(&mut d.withheld, &eligibility.demand, 1, |id| eligibility.allows(id));
-                }
+                searches_left -= usize::from(busy_jobs.insert(job) && search_all && !check.is_required);
+                d.world
+                    .scheduler
+                    .workers()
+                    .withhold(&mut d.withheld, &eligibility.demand, 1, |id| eligibility.allows(id));
                 continue;
             }
             Some((attempt, Checker::Free(agent))) => {
                 d.assignable -= 1;
+                // Only the state records reservations, and the next search has to see this one.
+                let reserves = d.world.scheduler.workers()[agent]
+                    .reservation_for(&demand_of_check(d.world, job, shard))
+                    != Resources::NONE;
+                if reserves {
+                    pending.flush(d);
+                }
                 let stage = d.world.jobs[job].stage_number_of(shard);
                 pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
                 *pending.counts.entry(agent).or_default() += 1;
-                // Only the state records reservations, and the next search has to see this one.
-                if d.world.scheduler.workers()[agent].reservation_for(&d.world.jobs[job].demand(shard))
-                    != Resources::NONE
-                {
+                if reserves {
                     pending.flush(d);
                 }
             }
@@ -101,20 +113,14 @@ pub(super) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
     demand: Cow<'w, Demand>,
+    /// Whether to pass over suspects and providers that have been asked, who could use up the attempts by stalling.
+    wants_fresh: bool,
 }
 
 impl<'w> Eligibility<'w> {
-    /// Where results depend on software builds, a checker needs the builds of the original agent. Returns `None` if that
-    /// agent reports none. Builds are ignored otherwise, or an agent could evade all checks by inventing one.
-    pub fn of(world: &'w World, check: &'w SpotCheck) -> Option<Self> {
-        let job = &world.jobs[check.result.lease.job];
-        let mut demand = job.demand(check.result.lease.shard);
-        if !job.is_reproducible {
-            let mut builds = world.agents[check.result.agent].builds_for(&job.submitted.requirements).peekable();
-            builds.peek()?;
-            demand.to_mut().required.software.extend(builds.cloned());
-        }
-        Some(Eligibility { world, check, demand })
+    pub fn of(world: &'w World, check: &'w SpotCheck) -> Self {
+        let demand = demand_of_check(world, check.result.lease.job, check.result.lease.shard);
+        Eligibility { world, check, demand, wants_fresh: false }
     }
 
     /// Returns whether an agent may take the check, given room for it.
@@ -123,7 +129,15 @@ impl<'w> Eligibility<'w> {
     }
 
     fn allows_once_connected(&self, id: AgentId) -> bool {
-        let Eligibility { world, check, demand } = self;
+        let Eligibility { world, check, demand, wants_fresh } = self;
+        if check.is_required {
+            let is_fresh = !world.verification.trust()[id].is_suspect()
+                && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
+            return (is_fresh || !wants_fresh)
+                && self.can_vote(id)
+                && world.scheduler.workers().meets(id, demand)
+                && world.verification.trust()[id].lease_limit() > 0;
+        }
         let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
             0 => true,
             // Only an anchor can settle a dispute, so it gets a second chance, with a longer lease.
@@ -137,38 +151,55 @@ impl<'w> Eligibility<'w> {
             && world.scheduler.workers().meets(id, demand)
             && !world.verification.trust()[id].is_suspect()
     }
-}
 
-/// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
-fn choose(d: &Decider<'_>, check: &SpotCheck, search_all: bool, pending: &Pending) -> Checker {
-    let world = &*d.world;
-    let Some(eligibility) = Eligibility::of(world, check) else { return Checker::None };
-    let verify = world.jobs[check.result.lease.job].submitted.verify;
-    let find = |needs_new_provider| find(&eligibility, needs_new_provider, search_all, pending, &d.withheld);
-    match verify {
-        Some(Verify::Quorum { .. }) => find(true),
-        // A critical job waits for another provider. If there is none, any check is better than no check.
-        _ if providers_needed(verify).is_some() && !check.is_disputed() => match find(true) {
-            Checker::None => find(false),
-            found => found,
-        },
-        _ => find(false),
+    /// Returns whether an agent's answer would count in a required check, in which each provider has one vote.
+    fn can_vote(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, .. } = self;
+        let mut voters = check.results().map(|result| result.agent);
+        // Any agent can second an anchor in a dispute, because it cannot change the outcome.
+        if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
+            return voters.all(|voter| voter != id);
+        }
+        let is_quorum = matches!(world.jobs[check.result.lease.job].submitted.verify, Some(Verify::Quorum { .. }));
+        match is_quorum && !check.is_disputed() {
+            true => voters.all(|voter| world.agents[voter].provider != world.agents[id].provider),
+            false => voters.all(|voter| is_outsider(world, id, voter)),
+        }
     }
 }
 
-/// Providers that have not computed the shard yet are preferred, or with `needs_new_provider` required.
-fn find(
-    eligibility: &Eligibility<'_>,
-    needs_new_provider: bool,
-    search_all: bool,
-    pending: &Pending,
-    withheld: &BTreeSet<AgentId>,
-) -> Checker {
-    let Eligibility { world, check, demand } = eligibility;
+/// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
+/// `eligibility` is left as it was in the last search.
+fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, search_all: bool, pending: &Pending) -> Checker {
+    let (world, check, job) = (eligibility.world, eligibility.check, eligibility.check.result.lease.job);
+    if !check.is_required {
+        return find(eligibility, search_all, pending, &d.withheld);
+    }
+    for wants_fresh in [true, false] {
+        eligibility.wants_fresh = wants_fresh;
+        if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, search_all, pending, &d.withheld) {
+            return found;
+        }
+    }
+    let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
+    let absent = available(world, job, &eligibility.demand).find(|(id, _)| !has_anchor && eligibility.can_vote(*id));
+    if let Some((_, Some(until))) = absent {
+        d.wake_at(until);
+    }
+    if absent.is_some() || world.jobs[job].is_critical() && !check.is_disputed() {
+        Checker::Busy
+    } else {
+        Checker::None
+    }
+}
+
+/// Providers that have not computed the shard yet are preferred.
+fn find(eligibility: &Eligibility<'_>, search_all: bool, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
+    let Eligibility { world, check, demand, .. } = eligibility;
     let (workers, job) = (world.scheduler.workers(), check.result.lease.job);
     let providers: Vec<ProviderId> = check.results().map(|result| world.agents[result.agent].provider).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
-    let is_eligible = |id: &AgentId| eligibility.allows(*id) && (!needs_new_provider || is_new_provider(id));
+    let is_eligible = |id: &AgentId| eligibility.allows(*id);
     let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
     let has_room = |id: &AgentId| {
         let worker = &workers[*id];

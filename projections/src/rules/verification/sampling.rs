@@ -1,6 +1,7 @@
 //! Choosing which signed results are checked.
 
-use crate::adapter::{Adapters, Estimate};
+use super::outsiders::needs_confirmation;
+use crate::adapter::{Adapters, Estimate, Reliance};
 use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
@@ -10,14 +11,21 @@ use forge_event::*;
 /// A result is implausible if its mean is more than this many standard errors from that of other agents.
 const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
-/// Chooses among results of open jobs that one agent has just signed: a random sample, and those that look wrong.
+/// Chooses among results of open jobs that one agent has just signed: those that need confirmation, a random sample
+/// of the others, and those that look wrong.
 ///
 /// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
     let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].is_verifiable).collect();
     let mut random = world.batch.random();
-    by_job.iter().for_each(|results| sample_at_random(world, results, &mut random));
+    for results in &by_job {
+        let job = &world.jobs[results[0].0.lease.job];
+        let stage = |result: &SignedResult| job.stage_number_of(result.lease.shard);
+        for results in Vec::from_iter(results.chunk_by(|(a, _), (b, _)| stage(a) == stage(b))) {
+            sample_stage(world, results, &mut random);
+        }
+    }
     for results in by_job {
         // This proves nothing by itself, because a rare honest result is implausible too.
         let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
@@ -28,8 +36,21 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     }
 }
 
-fn sample_at_random(world: &mut World, results: &[(SignedResult, &[u8])], random: &mut Random) {
-    let SignedResult { agent, lease: LeaseId { job, .. }, .. } = results[0].0;
+fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &mut Random) {
+    let SignedResult { agent, lease: LeaseId { job, shard, .. }, .. } = results[0].0;
+    // A result that continues from a checkpoint covers only part of its shard, so no other result is comparable.
+    let partial = world.aggregation.partial_shards();
+    let whole =
+        results.iter().map(|(result, _)| result).filter(|result| partial.cells_done(job, result.lease.shard) == 0);
+    if needs_confirmation(world, (job, shard), agent) {
+        return world
+            .batch
+            .chosen
+            .extend(whole.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
+    }
+    if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
+        whole.clone().for_each(|result| world.verification.spot_checks_mut().add_unconfirmed(*result));
+    }
     let verification = &mut world.verification;
     let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
@@ -38,10 +59,7 @@ fn sample_at_random(world: &mut World, results: &[(SignedResult, &[u8])], random
     if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
         return;
     }
-    // A result that continues from a checkpoint covers only part of its shard, so no other result is comparable.
-    for (result, _) in
-        results.iter().filter(|(result, _)| world.aggregation.partial_shards().cells_done(job, result.lease.shard) == 0)
-    {
+    for result in whole {
         let chosen = if verification.trust().is_probe(job, result.lease.shard) {
             Some(*result)
         } else {

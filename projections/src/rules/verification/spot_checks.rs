@@ -1,5 +1,6 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
+use super::outsiders::is_outsider;
 use super::trust;
 use crate::rules::decide::Decider;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
@@ -10,7 +11,7 @@ use forge_event::*;
 /// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
 const INTERVAL_MS: u64 = 50;
 /// Maximum number of rechecks that one batch has room for. The rest count as missed, which the job's result shows.
-const RECHECKS_MAX: usize = 2048;
+pub(super) const RECHECKS_MAX: usize = 2048;
 
 /// Opens a spot check for each result that was chosen in this batch.
 pub fn open_chosen(d: &mut Decider<'_>) {
@@ -35,7 +36,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let (mut random, anchor_percent) =
         (world.batch.random(), world.verification.setting(VerificationSetting::AnchorPercent));
     for shard in e.shards.iter() {
-        let Candidate { result, last_attempt } =
+        let Candidate { result, last_attempt, is_required } =
             world.batch.chosen.pop_front().expect("only chosen results are checked");
         let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
         assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
@@ -44,6 +45,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             result,
             answers: Vec::new(),
             attempt: world.scheduler.speculation().last_attempt(e.job, shard, last_attempt),
+            is_required,
             asked: Vec::new(),
             ready_at: Some(ready_at),
             origin: world.batch.index,
@@ -84,6 +86,7 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         let is_credible = |witness: &&SignedResult| world.verification.trust()[witness.agent].lease_limit() > 0;
         if check.confirmations().filter(is_credible).any(|witness| is_outsider(world, witness.agent, agent)) {
             set_checked(world, &check.result, true);
+            world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
         world.verification.record_outcome(&check.result, false);
         world.verification.spot_checks_mut().record_witness(&check);
@@ -101,12 +104,6 @@ fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
     witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
 }
 
-/// Returns whether a witness is an anchor or belongs to another provider. A result that only its own provider has
-/// confirmed still counts as unchecked if its agent is proven wrong.
-fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
-    world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider
-}
-
 fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
     let LeaseId { job, shard, .. } = result.lease;
     let stage = (job, world.jobs[job].stage_number_of(shard));
@@ -118,22 +115,26 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         world.batch.because(check.origin);
-        // If no agent can check this one, limiting its leases protects no one. That does not hold for kinds that are
-        // checked by build, where the agent could have invented a build that no one else has.
-        if e.reason == AbandonReason::NoAgent && world.jobs[e.job].is_reproducible {
+        // Even an anchor that has won a dispute is not enough for a critical job, so its check starts afresh.
+        if world.jobs[e.job].is_critical() {
+            world.batch.chosen.push_back(check.candidate());
+            continue;
+        }
+        world.verification.tally(e.job, 0, 1);
+        // If no agent can check this one, limiting its leases protects no one.
+        if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
             trust::sync_lease_limit(world, check.result.agent);
         }
     }
-    world.verification.tally(e.job, 0, e.shards.count());
     try_finish_stage(world, e.job);
 }
 
 /// Returns whether a job has to wait for spot checks before it moves on.
 pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
-    world.jobs[id].submitted.verify != Some(Verify::None)
-        && (world.batch.chosen.iter().any(|chosen| chosen.result.lease.job == id)
-            || world.verification.spot_checks().of_job(id).next().is_some())
+    let awaits_all = world.jobs[id].submitted.verify != Some(Verify::None);
+    world.batch.chosen.iter().any(|chosen| chosen.result.lease.job == id && (awaits_all || chosen.is_required))
+        || world.verification.spot_checks().of_job(id).any(|(_, check)| awaits_all || check.is_required)
 }
 
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.

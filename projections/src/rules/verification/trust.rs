@@ -40,7 +40,7 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
         batch.trust_requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
     let last_dispute = || world.verification.spot_checks().last_dispute(agent);
     let cause = (request.map(|(index, _)| *index))
-        .or(batch.failing.get(&agent).copied().filter(|_| reason == TrustReason::Failing))
+        .or(batch.failing.get(&agent).filter(|(_, found)| reason == *found).map(|(index, _)| *index))
         .or(batch.arrivals.get(&agent).copied().filter(|_| reason == TrustReason::Suspended))
         .or(batch.trust_cause)
         .or_else(|| last_dispute().map(|last| last.received));
@@ -98,7 +98,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
         // Otherwise its wrong results would be paid for once it is released.
         record_verdict(world, e.agent);
     }
-    if e.reason.is_dispute() || e.reason == TrustReason::Suspended {
+    if e.reason.is_dispute() || matches!(e.reason, TrustReason::Suspended | TrustReason::InvalidResult) {
         recall::recall_everything(world, e.agent, adapters);
     }
 }
@@ -110,18 +110,20 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     recall::recall_everything(world, e.agent, adapters);
 }
 
-/// Counts an attempt without a result against its agent, unless the agent was lost or merely has another build.
+/// Counts an attempt without a result against its agent, unless the agent was lost or our estimate was too low.
 ///
 /// Tasks never count, because a client could make them fail on purpose.
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let (agent, ShardRequeued { job, shards, reason, .. }) = (&world.agents[ended.agent], &ended.requeue);
-    let has_other_build =
-        ended.reported.as_ref().is_some_and(|reported| reported.code == ShardReportedFailed::OTHER_BUILD)
-            && agent.builds_for(&world.jobs[*job].submitted.requirements).next().is_some();
     // A quarantined anchor could no longer settle disputes.
     let is_exempt =
         !world.jobs[*job].is_verifiable || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
-    if !matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed) && !has_other_build && !is_exempt {
+    if is_exempt || matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed | RequeueReason::Underestimated) {
+        return;
+    }
+    if *reason == RequeueReason::Rejected {
+        world.verification.trust_mut().record_invalid_result(ended.agent, (*job, shards.0[0].first));
+    } else {
         let probe_after = world.verification.setting(QuarantinedAfter);
         world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);
     }
@@ -129,8 +131,8 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
 
 /// Records that the current event shows a shard to be computable. If it was a probe, the agent that failed it is to blame.
 pub fn resolve_probe(world: &mut World, job: JobId, shard: ShardIndex) {
-    if let Some(agent) = world.verification.trust_mut().resolve_probe(job, shard) {
-        world.batch.failing.insert(agent, world.batch.index);
+    if let Some((agent, reason)) = world.verification.trust_mut().resolve_probe(job, shard) {
+        world.batch.failing.insert(agent, (world.batch.index, reason));
     }
 }
 
@@ -175,12 +177,14 @@ pub fn suspend_arrivals(d: &mut Decider<'_>) {
     }
 }
 
-/// Quarantines agents that keep failing where others succeed.
+/// Quarantines agents that keep failing, or return an invalid result, where others succeed.
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
-    for agent in d.world.batch.failing.clone().into_keys() {
+    for (agent, (_, reason)) in d.world.batch.failing.clone() {
+        let reputation = &d.world.verification.trust()[agent];
         // The count has been reset if the agent has since delivered a result or changed its trust level.
-        if d.world.verification.trust()[agent].failures_in_row() >= d.world.verification.setting(QuarantinedAfter) {
-            d.emit(AgentQuarantined { agent, reason: TrustReason::Failing });
+        let is_failing = reputation.failures_in_row() >= d.world.verification.setting(QuarantinedAfter);
+        if is_failing || reason == TrustReason::InvalidResult && !reputation.is_suspect() {
+            d.emit(AgentQuarantined { agent, reason });
         }
     }
 }

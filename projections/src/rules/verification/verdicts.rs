@@ -4,8 +4,10 @@
 //! anchors, three providers.
 
 use super::assign::Eligibility;
+use super::outsiders::is_outsider;
 use super::trust;
 use crate::rules::decide::Decider;
+use crate::rules::jobs::decide::fail;
 use crate::verification::{SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -27,11 +29,16 @@ enum Verdict {
     },
 }
 
-fn verdict(world: &World, check: &SpotCheck) -> Verdict {
-    let (copies, agree) = match world.jobs[check.result.lease.job].submitted.verify {
+/// Returns how many agents compute a shard that is checked, and how many of them have to agree.
+fn quorum(world: &World, job: JobId) -> (usize, usize) {
+    match world.jobs[job].submitted.verify {
         Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
         _ => (2, 2),
-    };
+    }
+}
+
+fn verdict(world: &World, check: &SpotCheck) -> Verdict {
+    let (copies, agree) = quorum(world, check.result.lease.job);
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
         let witnesses = check.results().filter(|result| world.verification.trust()[result.agent].lease_limit() > 0);
@@ -44,10 +51,8 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agree && has_anchor(voters)) {
         return Verdict::Settled { correct: *correct, is_proven: true };
     }
-    let can_ask_anchor = || {
-        Eligibility::of(world, check).is_some_and(|eligibility| world.agents.anchors().any(|id| eligibility.allows(id)))
-    };
-    if votes.values().any(has_anchor) || can_ask_anchor() {
+    let eligibility = Eligibility::of(world, check);
+    if votes.values().any(has_anchor) || world.agents.anchors().any(|id| eligibility.allows(id)) {
         return Verdict::Open;
     }
 
@@ -145,7 +150,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
-    if check.result.digest == correct && check.confirmations().next().is_some() {
+    let counts = |witness: &SignedResult| !check.is_required || is_outsider(d.world, witness.agent, check.result.agent);
+    if check.result.digest == correct && check.confirmations().any(counts) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
         // The result is an anchor's own and unconfirmed, or its agent had been removed before, so nothing recalled it.
@@ -153,13 +159,32 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     }
 }
 
-/// Gives up on a check that no further agent can carry out. In a dispute an anchor is believed; without one, no one is.
+/// Gives up on a check that no further agent can carry out.
+///
+/// In a dispute an anchor is believed, and in a required check a majority of providers. Failing that, no one is.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let disputed = || check.results().filter(|_| check.is_disputed());
     if let Some(anchor) = disputed().find(|result| d.world.agents.is_anchor(result.agent)) {
         return settle(d, check, anchor.digest, false);
     }
-    d.emit(SpotCheckAbandoned { job: check.result.lease.job, shards: Runs::one(check.result.lease.shard), reason });
+    let (world, LeaseId { job, shard, .. }) = (&*d.world, check.result.lease);
+    let needed = quorum(world, job).1.max(check.results().count() / 2 + 1);
+    let has_majority =
+        |result: &&SignedResult| check.results().filter(|other| other.digest == result.digest).count() >= needed;
+    if let Some(majority) = disputed().find(has_majority).filter(|_| check.is_required) {
+        return settle(d, check, majority.digest, false);
+    }
+    // One provider that fails to answer cannot fail a job, but only leave it unconfirmed.
+    let is_irreproducible = reason == AbandonReason::Unanswered
+        && check
+            .asked
+            .iter()
+            .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
+    let is_fatal = check.is_required && (check.is_disputed() || is_irreproducible || world.jobs[job].is_critical());
+    d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
+    if is_fatal {
+        fail(d, job, Failure::Unconfirmed);
+    }
     for &SignedResult { agent, .. } in disputed() {
         if !d.world.verification.trust().is_removed(agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });

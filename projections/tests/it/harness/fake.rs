@@ -5,8 +5,8 @@ use forge_event::{Digest, DurationMs, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering, Plan,
-    PlanHints, Reducer, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskOutcome, TaskPolicy, TaskVerdict,
-    UploadLimit,
+    PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskOutcome, TaskPolicy,
+    TaskVerdict, UploadLimit,
 };
 
 #[derive(Debug)]
@@ -24,8 +24,9 @@ pub static LISTING: Fake = Fake { version: 4 };
 /// A version whose shards are tasks. Its spec may have the numbers in [`TASK_OPTIONS`].
 pub static TASKS: Fake = Fake { version: 5 };
 
-/// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last two are 0 or 1.
-pub const TASK_OPTIONS: [&str; 6] = ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic"];
+/// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
+pub const TASK_OPTIONS: [&str; 7] =
+    ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic", "secret"];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -119,7 +120,10 @@ impl Adapter for Fake {
                 reproducibility: Reproducibility::Never,
                 allows_speculation: spec["deterministic"] == 1,
                 software: Vec::new(),
-                consent: Some(Consent { network: spec["network"] == 1 }),
+                consent: Some(Consent {
+                    network: spec["network"] == 1,
+                    secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),
+                }),
                 metering: Some(Metering {
                     time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
                     grace_period: DurationMs(0),
@@ -231,6 +235,11 @@ impl TaskAdapter for Fake {
 }
 
 impl Reducer for Fake {
+    fn reliance(&self, spec: &[u8], _: &[u8]) -> Reliance {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        if spec["stages"].is_null() { Reliance::Summed } else { Reliance::Read }
+    }
+
     fn resumable_cells(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Option<u64> {
         cells_of(spec, plan)
     }

@@ -16,12 +16,18 @@ struct Fixture {
     hub: Hub,
     project: ProjectId,
     anchor: AgentId,
+    verify: Option<Verify>,
 }
 
 impl Fixture {
     fn new() -> Fixture {
         let (hub, project, anchor) = Hub::with_project_and_agent();
-        Fixture { hub, project, anchor }
+        Fixture { hub, project, anchor, verify: None }
+    }
+
+    /// Its jobs do not pay for confirmation, so their checks are those of agents on probation.
+    fn unverified() -> Fixture {
+        Fixture { verify: Some(Verify::None), ..Fixture::new() }
     }
 
     /// Enrols an untrusted agent under a provider of its own.
@@ -40,7 +46,7 @@ impl Fixture {
     }
 
     fn submit(&mut self, shards: u64) -> JobId {
-        let fact = self.hub.api_fact(Hub::submission(self.project, shards));
+        let fact = self.hub.api_fact(JobSubmitted { verify: self.verify, ..Hub::submission(self.project, shards) });
         let job = JobId::from_event(self.hub.batch(vec![fact]).unwrap());
         self.hub.run_effect(job).unwrap();
         job
@@ -120,7 +126,7 @@ fn client_with_its_own_agents_earns_no_more_than_it_pays() {
 
 #[test]
 fn two_agents_split_one_payment_if_the_budget_falls_short() {
-    let mut f = Fixture::new();
+    let mut f = Fixture::unverified();
     let (first, checker) = (f.agent(), f.agent());
     let job = f.start_checked_job(first, RIGHT, &[checker]);
     f.finish(job, &[checker]);
@@ -130,7 +136,7 @@ fn two_agents_split_one_payment_if_the_budget_falls_short() {
 #[test]
 fn only_the_projects_own_payments_fund_its_spot_checks() {
     for (is_same_project, pay) in [(true, 800_000), (false, 500_000)] {
-        let mut f = Fixture::new();
+        let mut f = Fixture::unverified();
         f.join(f.anchor);
         let earlier = f.submit(10);
         f.finish(earlier, &[f.anchor]);

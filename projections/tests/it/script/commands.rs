@@ -276,6 +276,11 @@ impl Runner {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),
                 unconfined: false,
+                secrets: command
+                    .list("secret_for")
+                    .into_iter()
+                    .map(|project| (id_or_name(project), "TOKEN".into()))
+                    .collect(),
             },
             ..default
         };
@@ -314,6 +319,9 @@ impl Runner {
         job.priority = command.number("priority", 5) as u8;
         job.allow_wait = command.has("wait");
         job.is_open = command.has("open");
+        if command.has("critical") {
+            job.verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
+        }
         let (folder, has_succeeded) = (command.text("folder"), command.has("succeeded"));
         let dependency = |name: &String| Dependency { job: self.jobs[name], folder: folder.clone(), has_succeeded };
         job.after = command.list("after").iter().map(dependency).collect();

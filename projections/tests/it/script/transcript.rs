@@ -73,7 +73,7 @@ impl Runner {
             }
             "shard.requeued" => format!("{} after attempt {attempt}: {}", shards(), text("reason")),
             "job.retired" => self.name_of(&text("job")),
-            "shard.skipped" => shards(),
+            "shard.skipped" | "results.doubted" => shards(),
             "shard.abandoned" => format!("{} on {agent} with {}: {}", shards(), text("code"), text("detail")),
             "job.agent_excluded" => format!("{agent} from {job} until {}s", seconds(&text("until"))),
             "job.agent_readmitted" => format!("{agent} to {job}"),

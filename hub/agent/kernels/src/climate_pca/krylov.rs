@@ -98,7 +98,7 @@ mod tests {
     /// Returns the Rayleigh quotients of the vectors found for a diagonal matrix.
     fn eigenvalues(diagonal: &[f64], modes: u64, iterations_max: u64) -> Vec<f64> {
         let order = diagonal.len();
-        let size = Size { samples: order as u64, points: order as u64, groups: 1, modes };
+        let size = Size { trends: 0, samples: order as u64, points: order as u64, groups: 1, modes };
         let multiply = |vectors: &[f64], _: &mut dyn Host| -> Result<Vec<f64>, Stop> {
             Ok(vectors.iter().zip(diagonal.iter().cycle()).map(|(x, entry)| x * entry).collect())
         };

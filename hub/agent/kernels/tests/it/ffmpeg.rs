@@ -43,6 +43,7 @@ impl Job {
 
     /// Finishes the probe, and returns the bits of the checks that its result fails.
     fn probe(&mut self, outline: &Outline) -> u32 {
+        let outline = &Outline { segment_us: outline.segment_us[..outline.segments.len()].into(), ..outline.clone() };
         let (plan, index) = (self.plan().expect("a plan"), self.blobs.keep(&vec![0; 250 * SEGMENTS_MAX]));
         let result = encode(&ProbeResult { outline: self.blobs.keep(&encode(outline)), index, remuxed: None });
         let bits = Ffmpeg.check_blobs(&self.spec, &plan.body, 0, &result, &self.blobs).expect("readable blobs");
@@ -97,6 +98,7 @@ fn outline(others: Vec<Track>) -> Outline {
         last_frame_us: None,
         packet_count: 250_000,
         segments: vec![250; SEGMENTS_MAX],
+        segment_us: vec![10_000_000; SEGMENTS_MAX],
         preroll_frames: 0,
         tracks: [vec![track(Role::Video(Vec::new()))], others].concat(),
         warnings: Vec::new(),
@@ -180,6 +182,28 @@ fn a_segment_of_one_frame_pays_for_its_start_and_its_preroll() {
         Ffmpeg.shard_cost_ns(&job.spec, &job.plan().expect("a plan")) as f64 / 1e9
     };
     assert!(seconds(0) > 0.8 && seconds(125) > seconds(0) + 1.0, "{} {}", seconds(0), seconds(125));
+}
+
+#[test]
+fn padded_segments_do_not_raise_the_price() {
+    let [small, large] = [9, 60 << 20].map(|bytes| {
+        let mut job = Job::new(json!({}));
+        job.probe(&outline(Vec::new()));
+        let plan = job.encode(|_| segment(bytes)).expect("a plan");
+        Ffmpeg.shard_costs(&job.spec, &plan)
+    });
+    assert_eq!(small, large);
+}
+
+#[test]
+fn a_file_that_is_not_a_video_is_rejected() {
+    for container in ["mp4", "mkv"] {
+        let mut job = Job::new(json!({"container": container}));
+        job.probe(&outline(Vec::new()));
+        let (plan, mut forged) = (job.plan().expect("a plan"), segment(110));
+        forged.file.as_mut().expect("a file").blob.digest = job.blobs.keep(&b"not a video".repeat(10));
+        assert_eq!(Ffmpeg.check_blobs(&job.spec, &plan.body, 0, &encode(&vec![forged]), &job.blobs), Ok(1 << 4));
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ pub(super) use sandboxes::Sandboxes;
 
 use super::idle::Idle;
 use super::{Executor, TaskConfig};
+use crate::attempt::mask::Mask;
 use crate::attempt::{Attempt, Log, Logs, Stream};
 use crate::blobs::ShardBlobs;
 use crate::machine;
@@ -157,12 +158,14 @@ impl Executor for Commands {
         let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
         let program = self.program(&payload.program, host.blobs())?;
         let (mut invocation, terms) =
-            (program.invocation(payload.task, lease.shard, host.blobs())?, attempt_of(host)?.terms());
-        if let Some(checkpoint) = terms.and_then(|terms| terms.checkpoint) {
+            (program.invocation(payload.task, lease.shard, host.blobs())?, attempt_of(host)?.terms().cloned());
+        if let Some(checkpoint) = terms.as_ref().and_then(|terms| terms.checkpoint) {
             program.resume(&mut invocation, &checkpoint, host.blobs())?;
         }
         let (sandboxes, options) = (&self.sandboxes, &program.spec().options);
         sandboxes.check_network(options.network)?;
+        let secrets = sandboxes.secrets.select(&options.secrets, attempt_of(host)?)?;
+        invocation.env.extend_from_slice(&secrets);
         sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
         let time_left = terms.map_or(options.time_limit, |terms| terms.time_left);
@@ -192,8 +195,10 @@ impl Executor for Commands {
         let logs = attempt_of(host)?.capture(options.log_limit);
         attempt_of(host)?.start();
         let (grace_period, can_checkpoint) = (limits.grace_period, !invocation.checkpoint.is_empty());
-        let report =
-            workspace.run(process, &mut Capture { logs: &logs, host: &mut *host, grace_period, can_checkpoint })?;
+        let mut capture =
+            Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
+        let report = workspace.run(process, &mut capture)?;
+        capture.finish()?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
         let mut found = Vec::new();
@@ -229,9 +234,27 @@ pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
 /// Passes a running task's output to its logs, and stops it when its shard is cancelled.
 pub(super) struct Capture<'a> {
     pub logs: &'a Logs,
+    /// For stdout and stderr.
+    pub masks: [Mask; 2],
     pub host: &'a mut dyn Host,
     pub grace_period: Duration,
     pub can_checkpoint: bool,
+}
+
+pub(super) fn masks(secrets: &[(String, String)]) -> [Mask; 2] {
+    [(); 2].map(|()| Mask::new(secrets.iter().map(|(_, value)| value.as_str())))
+}
+
+impl Capture<'_> {
+    fn append(&mut self, stream: usize, bytes: &[u8], is_last: bool) -> Result<(), Stop> {
+        let (log, mask) = (self.logs.of([Stream::Stdout, Stream::Stderr][stream]), &mut self.masks[stream]);
+        Ok(if mask.is_empty() { log.append(bytes) } else { log.append(&mask.push(bytes, is_last)) }?)
+    }
+
+    /// Passes on what looked like the start of a secret when the output ended.
+    pub fn finish(&mut self) -> Result<(), Stop> {
+        (0..2).try_for_each(|stream| self.append(stream, &[], true))
+    }
 }
 
 impl Observer for Capture<'_> {
@@ -244,7 +267,7 @@ impl Observer for Capture<'_> {
     }
 
     fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
-        Ok(self.logs.of([Stream::Stdout, Stream::Stderr][stream]).append(bytes)?)
+        self.append(stream, bytes, false)
     }
 }
 

@@ -20,6 +20,7 @@ pub struct Sandboxes {
     pub environment: Environment,
     pub input_space: InputSpace,
     pub gpus: Gpus,
+    pub secrets: crate::executors::Secrets,
     allows_network: bool,
     cores: u32,
     /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
@@ -37,6 +38,7 @@ impl Sandboxes {
             environment: Environment::new(config.launcher.clone()),
             input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
             gpus: Gpus::detect(config.gpu.as_deref()),
+            secrets: config.secrets.clone(),
             allows_network: config.allows_network,
             cores: config.cores,
             scratch_bytes,
@@ -71,7 +73,7 @@ impl Sandboxes {
     pub fn access(&self, name: Option<&str>, devices: Vec<String>, has_network: bool) -> Access {
         let mut readable = self.environment.readable(name);
         readable.extend(gpus::READABLE.iter().filter(|_| !devices.is_empty()).map(PathBuf::from));
-        Access { readable, devices, has_network }
+        Access { readable, devices, has_network, is_installer: false }
     }
 
     /// # Errors

@@ -5,12 +5,15 @@
 
 use super::ffprobe::Written;
 use super::index::{Access, Index};
+use super::rate::Rate;
 use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
 use crate::runner::Scratch;
 use forge_adapters::encoding;
+use forge_adapters::ffmpeg::codec::VideoCodec;
 use forge_adapters::ffmpeg::outline::{Outline, Role};
+use forge_adapters::ffmpeg::rate_control::{TRIAL_CRF_PERCENTS, TrialSizes, bytes_at};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
 use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
 use forge_event::Digest;
@@ -22,6 +25,9 @@ use std::ops::Range;
 pub const SEGMENT: &str = "segment";
 /// How much earlier the second attempt at a segment starts decoding.
 const PREROLL_US: i64 = 30_000_000;
+/// A second pass is repeated with a corrected target, at most this often, while it misses by more than a twenty-fifth.
+const CORRECTIONS_MAX: u32 = 3;
+const TOLERANCE_DIVISOR: u64 = 25;
 
 /// What the probe passes on to the encode stage, as the blob [`ProbeResult::index`].
 #[derive(Serialize, Deserialize)]
@@ -41,7 +47,55 @@ pub fn run(
     outline: &Outline,
     probed: &ProbeResult,
     segments: &[Segment],
+    bitrate_max: Option<u32>,
     host: &mut dyn Host,
+) -> Result<Vec<u8>, Stop> {
+    let rate = Rate::of(&spec.video, outline);
+    each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
+        let attempt = match work.segment.bitrate.zip(bitrate_max) {
+            Some((bitrate, most)) => encoder.encode_to_size(work, rate.up_to(most), bitrate, host)?,
+            None => encoder.encode(work, rate, host)?,
+        };
+        encoder.upload(work, attempt, host)
+    })
+}
+
+/// Measures some of the segments for a two-pass encode, and returns a list of [`TrialSizes`].
+///
+/// # Errors
+/// Fails with `encode-failed`.
+pub fn analyse(
+    spec: &Spec,
+    outline: &Outline,
+    probed: &ProbeResult,
+    segments: &[Segment],
+    host: &mut dyn Host,
+) -> Result<Vec<u8>, Stop> {
+    each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
+        let mut sizes = TrialSizes::default();
+        for (size, percent) in sizes.iter_mut().zip(TRIAL_CRF_PERCENTS) {
+            *size = encoder.encode(work, Rate::for_analysis(spec.video.codec, percent), host)?.written.bytes;
+        }
+        Ok(sizes)
+    })
+}
+
+/// A segment, and what every run of ffmpeg on it needs.
+struct Work<'a> {
+    segment: Segment,
+    frames: Range<usize>,
+    input: Digest,
+    meter: Meter,
+    scratch: &'a Scratch,
+}
+
+fn each_segment<T: Serialize>(
+    spec: &Spec,
+    outline: &Outline,
+    probed: &ProbeResult,
+    segments: &[Segment],
+    host: &mut dyn Host,
+    process: impl Fn(&Encoder<'_>, &Work<'_>, &mut dyn Host) -> Result<T, Stop>,
 ) -> Result<Vec<u8>, Stop> {
     let source: Option<SourceVideo> = encoding::decode(&host.blobs().whole(&probed.index, INDEX_BYTES_MAX)?);
     let source = source.filter(|source| source.index.is_valid()).ok_or(Stop::BadPayload)?;
@@ -57,7 +111,7 @@ pub fn run(
         let frames = first..first + segment.frame_count as usize;
         let total = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
         let meter = Meter::frames(total, 950 * done / count..950 * (done + 1) / count);
-        encoded.push(encoder.encode(frames, &input, &meter, &scratch, host)?);
+        encoded.push(process(&encoder, &Work { segment: *segment, frames, input, meter, scratch: &scratch }, host)?);
     }
     Ok(encoding::encode(&encoded))
 }
@@ -80,6 +134,8 @@ struct Attempt {
     /// Number of packets that are part of another packet's frame.
     paired: usize,
     is_damaged: bool,
+    /// Where it started to decode.
+    seek_us: Option<i64>,
 }
 
 impl<'a> Encoder<'a> {
@@ -97,27 +153,62 @@ impl<'a> Encoder<'a> {
         rescale(self.filter_time(frame), self.source.index.time_base, (1, self.outline.timescale)).max(0)
     }
 
-    /// Encodes and uploads one segment.
+    /// Encodes a segment in two passes. On so short a video, encoders often miss their target, which is then corrected.
+    fn encode_to_size(
+        &self,
+        work: &Work<'_>,
+        rate: Rate<'_>,
+        bitrate: u32,
+        host: &mut dyn Host,
+    ) -> Result<Attempt, Stop> {
+        let (codec, mut rate) = (self.spec.video.codec, rate.aiming_at(bitrate.into()));
+        let wanted = bytes_at(bitrate, self.outline.segment_us[work.segment.position]);
+        let mut attempt = match codec {
+            // ffmpeg has only one pass for it.
+            VideoCodec::SvtAv1 => self.encode(work, rate, host)?,
+            // Its first pass writes no frames, so another run has to find out where to start decoding.
+            VideoCodec::Vp9 => self.encode(work, Rate::for_analysis(codec, 100), host)?,
+            _ => self.encode(work, rate.in_pass(1), host)?,
+        };
+        if attempt.written.times.is_empty() {
+            return Ok(attempt);
+        }
+        if codec == VideoCodec::Vp9 {
+            self.attempt(work, attempt.seek_us, rate.in_pass(1), host)?;
+        }
+        if codec != VideoCodec::SvtAv1 {
+            rate = rate.in_pass(2);
+            attempt = self.attempt(work, attempt.seek_us, rate, host)?;
+        }
+        for _ in 0..CORRECTIONS_MAX {
+            let (bytes, aim) = (attempt.written.bytes, u64::from(rate.bitrate.unwrap_or(bitrate)));
+            rate = rate.aiming_at((aim.saturating_mul(wanted) / bytes.max(1)).clamp(aim / 2, 2 * aim));
+            if bytes.abs_diff(wanted) <= wanted / TOLERANCE_DIVISOR || rate.bitrate == Some(aim as u32) {
+                break;
+            }
+            attempt = self.attempt(work, attempt.seek_us, rate, host)?;
+            // A still scene has the same size at any target.
+            if attempt.written.bytes.abs_diff(bytes) <= bytes / 100 {
+                break;
+            }
+        }
+        Ok(attempt)
+    }
+
+    /// Encodes one segment into [`SEGMENT`].
     ///
     /// The first attempt downloads and decodes as little as possible. If frames are missing, the second has the whole
     /// source and starts earlier, so whatever it lacks is missing from the source.
-    fn encode(
-        &self,
-        frames: Range<usize>,
-        input: &Digest,
-        meter: &Meter,
-        scratch: &Scratch,
-        host: &mut dyn Host,
-    ) -> Result<EncodedSegment, Stop> {
-        let index = &self.source.index;
-        let from = index.decode_from(&self.times, self.first_filtered(&frames));
+    fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn Host) -> Result<Attempt, Stop> {
+        let (Work { frames, input, scratch, .. }, index) = (work, &self.source.index);
+        let from = index.decode_from(&self.times, self.first_filtered(frames));
         let last = self.times[frames.end.min(self.times.len() - 1)];
         let (seek_us, ranges) = (index.seek_us(from), index.byte_ranges(from, last, host.blobs().bytes(input)?));
         match &ranges {
             Some(ranges) => scratch.add_blob_ranges(INPUT, input, ranges, host)?,
             None => scratch.add_blob(INPUT, input, host)?,
         }
-        let first = self.attempt(&frames, seek_us, meter, scratch, host);
+        let first = self.attempt(work, seek_us, rate, host);
         let is_repeated = match &first {
             // A demuxer that reads outside the ranges can fail in any way, which says nothing about the source.
             Err(Stop::Failed { .. }) => ranges.is_some(),
@@ -125,13 +216,21 @@ impl<'a> Encoder<'a> {
             Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && ranges.is_some(),
             Ok(_) => ranges.is_some() || seek_us.is_some(),
         };
-        let Attempt { written, missing, paired, is_damaged } = if is_repeated {
-            scratch.add_blob(INPUT, input, host)?;
-            let earlier = seek_us.and_then(|us| index.seek_us(rescale(us - PREROLL_US, MICROSECONDS, index.time_base)));
-            self.attempt(&frames, earlier, meter, scratch, host)?
-        } else {
-            first?
-        };
+        if !is_repeated {
+            return first;
+        }
+        scratch.add_blob(INPUT, input, host)?;
+        let earlier = seek_us.and_then(|us| index.seek_us(rescale(us - PREROLL_US, MICROSECONDS, index.time_base)));
+        self.attempt(work, earlier, rate, host)
+    }
+
+    fn upload(
+        &self,
+        Work { frames, scratch, .. }: &Work<'_>,
+        attempt: Attempt,
+        host: &mut dyn Host,
+    ) -> Result<EncodedSegment, Stop> {
+        let Attempt { written, missing, paired, is_damaged, .. } = attempt;
         let file = match written.times.first() {
             None => None,
             Some(first) => Some(SegmentFile {
@@ -154,21 +253,29 @@ impl<'a> Encoder<'a> {
 
     fn attempt(
         &self,
-        frames: &Range<usize>,
+        work: &Work<'_>,
         seek_us: Option<i64>,
-        meter: &Meter,
-        scratch: &Scratch,
+        rate: Rate<'_>,
         host: &mut dyn Host,
     ) -> Result<Attempt, Stop> {
-        let command = self.command(frames, seek_us, "-v level+info -nostats");
+        let Work { frames, meter, scratch, .. } = work;
+        let command = self.command(frames, seek_us, rate, "-v level+info -nostats");
         let ended = tool::ffmpeg(&command, scratch, meter.clone(), host)?;
+        // x264 refuses a second pass below what the frames' headers took in the first.
+        let higher = rate.aiming_at(rate.bitrate.map_or(0, u64::from) * 3 / 2);
+        if ended.is_err()
+            && higher.bitrate > rate.bitrate
+            && tool::is_logged(&["requested bitrate is too low"], scratch)?
+        {
+            return self.attempt(work, seek_us, higher, host);
+        }
         // A seek can cause errors in an intact stream. Real ones before the first frame are seen by the previous
         // segment, which decodes up to that frame.
         let is_logged = if frames.start == 0 { tool::is_logged } else { tool::is_logged_during_output };
         // Where packets come in pairs, the timestamps cannot show that a single frame is missing.
         let has_rejected_packets = self.source.has_packet_pairs && is_logged(&DECODING_ERRORS, scratch)?;
         let is_damaged = has_rejected_packets || tool::is_logged(&["corrupt decoded frame"], scratch)?;
-        let mut attempt = Attempt { is_damaged, ..Attempt::default() };
+        let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
             ended.map_err(|error| error.into_stop("encode-failed"))?;
             attempt.written = Written::read(SEGMENT, 0, scratch, host)?;
@@ -200,7 +307,17 @@ impl<'a> Encoder<'a> {
     /// # Errors
     /// See [`tool::ffmpeg`].
     pub fn trial(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
-        tool::ffmpeg(&self.command(&(0..self.times.len()), None, "-v error -frames:v 2"), scratch, Meter::NONE, host)
+        tool::ffmpeg(
+            &self.command(
+                &(0..self.times.len()),
+                None,
+                Rate::of(&self.spec.video, self.outline),
+                "-v error -frames:v 2",
+            ),
+            scratch,
+            Meter::NONE,
+            host,
+        )
     }
 
     /// Returns the first frame that a segment's filters need. The deinterlacer looks at a frame's neighbours.
@@ -208,7 +325,7 @@ impl<'a> Encoder<'a> {
         frames.start.saturating_sub(if self.spec.video.deinterlace == Deinterlace::Off { 0 } else { 2 })
     }
 
-    fn command(&self, frames: &Range<usize>, seek_us: Option<i64>, options: &str) -> String {
+    fn command(&self, frames: &Range<usize>, seek_us: Option<i64>, rate: Rate<'_>, options: &str) -> String {
         let (Outline { demuxer, origin_us, timescale, tracks, .. }, spec) = (self.outline, self.spec);
         let SourceVideo { index, properties, .. } = self.source;
         // The first and the last segment are open-ended.
@@ -233,16 +350,20 @@ impl<'a> Encoder<'a> {
             seek_us.map_or(String::new(), |us| format!("-noaccurate_seek -seek_timestamp 1 -ss {}", seconds(us)));
         let stream = tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream);
         let start_us = rescale(self.output_time(frames.start), (1, *timescale), MICROSECONDS);
+        let decoder = properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
+        let ticks = (self.output_time(frames.end - 1) - self.output_time(frames.start))
+            / ((frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame()));
+        let duration = rate.frame_duration(ticks).unwrap_or_default();
         // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
         format!(
-            "-copyts -max_error_rate 1 -itsoffset {} {seek} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \
+            "-copyts -max_error_rate 1 -itsoffset {} {seek} {decoder} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \
             -vf {},settb=1/{timescale} -fps_mode vfr -enc_time_base 1:{timescale} -output_ts_offset {} {} {options} \
-            {} {SEGMENT}",
+            {duration} {} {SEGMENT}",
             seconds(-origin_us),
             tool::input(INPUT, demuxer.as_str()),
             chain.join(","),
             seconds(-start_us),
-            properties.encoder(spec),
+            properties.encoder(spec, rate),
             tool::muxer(spec.container, *timescale),
         )
     }

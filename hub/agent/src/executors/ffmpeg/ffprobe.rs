@@ -46,6 +46,7 @@ pub struct Stream {
     sample_rate: String,
     pub channels: u32,
     pub disposition: BTreeMap<String, u8>,
+    tags: BTreeMap<String, String>,
     pub side_data_list: Vec<SideData>,
 }
 
@@ -79,6 +80,15 @@ impl Stream {
 
     pub fn sample_rate(&self) -> u32 {
         self.sample_rate.parse().unwrap_or(0)
+    }
+
+    /// Returns the decoder that reads the alpha channel of a VP8 or VP9 stream, if it has one.
+    pub fn alpha_decoder(&self) -> Option<&'static str> {
+        self.tags.iter().find(|(name, value)| name.eq_ignore_ascii_case("alpha_mode") && *value == "1")?;
+        [("vp8", "libvpx"), ("vp9", "libvpx-vp9")]
+            .into_iter()
+            .find(|(codec, _)| *codec == self.codec_name)
+            .map(|(_, decoder)| decoder)
     }
 
     pub fn is_cover(&self) -> bool {
@@ -126,6 +136,10 @@ impl Media {
         for stream in &mut self.streams {
             let count = counts.entry(stream.codec_type.clone()).or_default();
             (stream.number, *count) = (*count, count.saturating_add(1));
+            // ffprobe cannot be told to use another decoder.
+            let frames =
+                self.frames.iter_mut().filter(|frame| frame.stream_index == stream.index && frame.pix_fmt == "yuv420p");
+            frames.filter(|_| stream.alpha_decoder().is_some()).for_each(|frame| frame.pix_fmt = "yuva420p".into());
         }
         self
     }
@@ -152,6 +166,8 @@ pub struct Written {
     /// The timestamp of each frame in ticks, ascending.
     pub times: Vec<i64>,
     pub headers_hash: u32,
+    /// The total size of its packets.
+    pub bytes: u64,
 }
 
 impl Written {
@@ -161,7 +177,7 @@ impl Written {
     /// Fails with `output-mismatch` if the file cannot be read.
     pub fn read(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn Host) -> Result<Written, Stop> {
         let args = format!(
-            "-v error -select_streams {stream} -show_entries packet=pts,flags:stream=extradata_hash \
+            "-v error -select_streams {stream} -show_entries packet=pts,size,flags:stream=extradata_hash \
             -show_data_hash murmur3 -of csv {}",
             tool::input(file, tool::OUTPUT_DEMUXERS)
         );
@@ -170,7 +186,10 @@ impl Written {
         for line in tool::lines(STDOUT, scratch)? {
             match line.split(',').collect::<Vec<_>>()[..] {
                 // An edit list hides the packets that are flagged `D`.
-                ["packet", pts, flags, ..] if !flags.contains('D') => written.times.extend(timestamp(pts)),
+                ["packet", pts, size, flags, ..] if !flags.contains('D') => {
+                    written.times.extend(timestamp(pts));
+                    written.bytes += size.parse::<u32>().map_or(0, u64::from);
+                }
                 ["stream", headers, ..] => written.headers_hash = hash(headers.as_bytes()),
                 _ => {}
             }

@@ -30,6 +30,28 @@ const EQUIVALENT: [&[&str]; 8] = [
     &["yuv444p", "yuvj444p"],
 ];
 
+pub fn has_alpha(format: &str) -> bool {
+    ["yuva", "ayuv", "gbrap", "rgba", "bgra", "argb", "abgr", "ya8", "ya16"]
+        .iter()
+        .any(|start| format.starts_with(start))
+}
+
+pub fn is_rgb(format: &str) -> bool {
+    ["rgb", "bgr", "gbr", "pal8"].iter().any(|name| format.contains(name))
+}
+
+/// Returns the bits per sample, from a name such as `yuv422p10le` or `rgb48be`.
+fn depth(format: &str) -> u32 {
+    let Some(name) = format.strip_suffix("le").or(format.strip_suffix("be")) else { return 8 };
+    let ends = [("9", 9), ("10", 10), ("12", 12), ("14", 14), ("16", 16), ("48", 16), ("64", 16), ("32", 32)];
+    ends.into_iter().find(|(end, _)| name.ends_with(end)).map_or(8, |(_, bits)| bits)
+}
+
+/// Returns the chroma samples per four pixels, counting any fewer than two as one.
+fn chroma(format: &str) -> u32 {
+    if is_rgb(format) || format.contains("444") { 4 } else { 1 + u32::from(format.contains("422")) }
+}
+
 fn is_full_range(frame: &Frame) -> bool {
     frame.color_range == "pc" || frame.pix_fmt.starts_with("yuvj")
 }
@@ -67,6 +89,15 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
         video.filters.iter().any(|filter| matches!(filter, Filter::Format(format) if format.as_str() == to));
     if video.args.lossless && !is_same && !is_requested {
         findings.warn(format!("the output is not lossless: the pixel format was converted from {from} to {to}"));
+    } else if (depth(to) < depth(from) || chroma(to) < chroma(from)) && !is_requested && video.args.pix_fmt.is_none() {
+        findings.warn(format!(
+            "the pixel format was reduced from {from}, which `{}` does not support, to {to}",
+            video.codec.name()
+        ));
+    }
+    if has_alpha(from) && !has_alpha(to) {
+        let fix = "to keep it, use `ffv1`, or `libvpx-vp9` in `webm` or `mkv`, without `pix_fmt`";
+        findings.warn(format!("the source's alpha channel (transparency) was dropped; {fix}"));
     }
     if before.interlaced_frame == 1 && video.deinterlace == Deinterlace::Off && video.codec != VideoCodec::Ffv1 {
         let fix = "to deinterlace it, use `video.deinterlace=frame` or `video.deinterlace=field`";
@@ -74,8 +105,15 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     }
 }
 
-/// Looks for cover art and attachments, which some muxers ignore.
+/// Looks for subtitle styles, and for cover art and attachments, which some muxers ignore.
 pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings) {
+    let is_restyled = |track: &&Track| {
+        track.role == Role::Subtitle { is_converted: true } && ["ass", "ssa"].contains(&track.codec.as_str())
+    };
+    for Track { number, .. } in tracks.iter().filter(is_restyled) {
+        findings
+            .warn(format!("subtitle track {number} lost its positions and effects; to keep them, use `container=mkv`"));
+    }
     let covers = output.streams.iter().filter(|stream| stream.is_cover()).count();
     let attachments = output.streams.iter().filter(|stream| stream.codec_type == "attachment").count();
     let planned = |role: Role| tracks.iter().filter(|track| track.role == role).count();

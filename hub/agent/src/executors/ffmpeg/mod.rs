@@ -11,6 +11,7 @@ mod losses;
 mod mux;
 mod packets;
 mod probe;
+mod rate;
 mod timestamps;
 mod tool;
 mod tracks;
@@ -38,14 +39,13 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
             "`ffmpeg` or `ffprobe` is not on the agent's PATH, or does not run in its sandbox",
         ));
     };
-    if !payload.agent_class.is_empty() && payload.agent_class != own_class {
-        let detail = format!("the job is pinned to agent class {}, but this agent is {own_class}", payload.agent_class);
-        return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
-    }
     match payload.operation {
         Operation::Probe => probe::run(&spec, own_class, host),
-        Operation::Encode { probed, segments } => {
-            encode::run(&spec, &outline(&probed, host)?, &probed, &segments, host)
+        Operation::Analyse { probed, segments } => {
+            encode::analyse(&spec, &outline(&probed, host)?, &probed, &segments, host)
+        }
+        Operation::Encode { probed, segments, bitrate_max } => {
+            encode::run(&spec, &outline(&probed, host)?, &probed, &segments, bitrate_max, host)
         }
         Operation::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
     }

@@ -179,8 +179,10 @@ impl Muxer<'_> {
                 Role::Video(dispositions) => {
                     let names: Vec<&str> = dispositions.iter().map(Word::as_str).collect();
                     let flags = if names.is_empty() { "0".into() } else { names.join("+") };
+                    let has_alpha = self.outline.output.pix_fmt.as_str() == "yuva420p";
+                    let opaque = if has_alpha { String::new() } else { format!("-metadata:s:{position} alpha_mode=") };
                     format!(
-                        "-map 0:0 -c:{position} copy -disposition:{position} {flags} \
+                        "-map 0:0 {opaque} -c:{position} copy -disposition:{position} {flags} \
                         -map_metadata:s:{position} 0:s:0 -metadata:s:{position} encoder="
                     )
                 }

@@ -29,6 +29,10 @@ const TIMESCALE_MIN: u32 = 10_000;
 /// How many more packets are decoded if the first ones produce no frame.
 const DAMAGED_START_PACKETS: usize = 600;
 
+/// How ffmpeg reports a codec that its build or the container lacks.
+const UNSUPPORTED: [&str; 4] =
+    ["not currently supported in container", "only supported in", "Unknown encoder", "Unknown decoder"];
+
 /// Probes the source and returns an encoded [`ProbeResult`].
 ///
 /// # Errors
@@ -91,6 +95,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
             .map(|duration_us| (index.us(last).abs_diff(origin_us), duration_us)),
         packet_count: source.listing.streams.values().map(|packets| packets.count).sum(),
         segments: Vec::new(),
+        segment_us: Vec::new(),
         preroll_frames: 0,
         tracks: wanted.iter().map(Wanted::preferred).collect(),
         warnings: Vec::new(),
@@ -99,7 +104,15 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let has_packet_pairs = matches!((&*stream.codec_name, has_fields), ("h264", true) | ("vp8" | "mpeg4", _));
     let mut video = SourceVideo { index, properties: Properties::of(stream, &frame), has_packet_pairs };
 
-    Encoder::new(spec, &outline, &video).trial(&scratch, host)?.map_err(|error| error.into_stop("encode-failed"))?;
+    Encoder::new(spec, &outline, &video).trial(&scratch, host)?.map_err(|error| {
+        let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
+        error.into_stop(if is_unsupported { "unsupported-codec" } else { "encode-failed" })
+    })?;
+    if losses::has_alpha(&frame.pix_fmt) {
+        // The muxer has to know whether the alpha channel has survived.
+        let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), "-show_streams -show_frames", &scratch, host)?;
+        outline.output = format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(&frame));
+    }
     let start_us = source.media.start_us();
     let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
@@ -110,8 +123,14 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     losses::of_tracks(&tracks, &output, spec, &mut findings);
     let aspect = ratio(&output_stream.sample_aspect_ratio).unwrap_or((0, 1));
     video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
+    video.properties.is_from_rgb = losses::is_rgb(&frame.pix_fmt) && output_frame.pix_fmt.starts_with("yuv");
     (outline.tracks, outline.output) = (tracks, format_of(output_frame));
     outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
+    let start_us =
+        |frame: usize| times.get(frame).map_or(outline.duration_us, |time| video.index.us(time - first).unsigned_abs());
+    let spans =
+        outline.segments.iter().scan(0, |next, count| Some(std::mem::replace(next, *next + *count as usize)..*next));
+    outline.segment_us = spans.map(|span| start_us(span.end).saturating_sub(start_us(span.start)).max(1)).collect();
     outline.preroll_frames = video.index.preroll_frames(&outline.segments);
     outline.warnings = findings.into_warnings();
     if !outline.is_valid() {
@@ -199,7 +218,7 @@ fn first_frame(
     host: &mut dyn Host,
 ) -> Result<Option<Frame>, Stop> {
     for packets in [0, DAMAGED_START_PACKETS].map(|more| index.packets_to_first_frame() + more) {
-        let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_frames", stream.index);
+        let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_streams -show_frames", stream.index);
         let media = Media::probe((INPUT, demuxer), &shown, scratch, host)?;
         if let Some(frame) = media.map_err(|error| error.into_stop("no-frames"))?.first_frame(stream.index) {
             return Ok(Some(frame.clone()));
@@ -271,7 +290,11 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
         Some(length) => length,
         None => {
             let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
-            let by_rate = video.args.bitrate.map_or(0, |_| frames * BITRATE_SEGMENT_US_MIN / outline.duration_us);
+            let by_rate = video
+                .args
+                .bitrate
+                .or(video.args.maxrate)
+                .map_or(0, |_| frames * BITRATE_SEGMENT_US_MIN / outline.duration_us);
             least.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
         }
     };

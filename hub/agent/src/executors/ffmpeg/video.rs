@@ -1,6 +1,7 @@
 //! Builds the filters and the encoder options for a segment.
 
 use super::ffprobe::{Frame, SideData, Stream, ratio};
+use super::rate::Rate;
 use forge_adapters::ffmpeg::codec::{Container, Filter, VideoCodec, Word};
 use forge_adapters::ffmpeg::spec::{Spec, Video};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,10 @@ pub struct Properties {
     mastering_display: Option<[u64; 10]>,
     /// MaxCLL and MaxFALL in cd/m².
     light_level: Option<[u64; 2]>,
+    /// The decoder, if ffmpeg's own would ignore the alpha channel.
+    pub decoder: Option<Word>,
+    /// Whether RGB becomes YUV, once the trial has determined that. ffmpeg uses the BT.601 matrix without saying so.
+    pub is_from_rgb: bool,
     /// The output's width and height and its sample aspect ratio, once the trial has determined them.
     pub geometry: Option<((u32, u32), (u32, u32))>,
 }
@@ -33,6 +38,8 @@ impl Properties {
             mastering_display: side_data().find_map(mastering_display),
             light_level: side_data()
                 .find_map(|data| Some([data.get("max_content")?.as_u64()?, data.get("max_average")?.as_u64()?])),
+            decoder: stream.alpha_decoder().and_then(Word::new),
+            is_from_rgb: false,
             geometry: None,
         }
     }
@@ -73,14 +80,14 @@ impl Properties {
     }
 
     /// Returns encoder options for reproducible, joinable segments: one thread, closed GOPs and constant headers.
-    pub fn encoder(&self, spec: &Spec) -> String {
+    pub fn encoder(&self, spec: &Spec, rate: Rate<'_>) -> String {
         let (codec, args) = (spec.video.codec, &spec.video.args);
-        let preset = args.preset.as_ref().map_or("", Word::as_str);
+        let preset = rate.preset;
         let if_lossless = |option| if args.lossless { option } else { "" };
         let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact", codec.name())];
         options.extend(args.pix_fmt.as_ref().map(|format| format!("-pix_fmt {format}")));
-        options.extend(args.crf.map(|crf| format!("-crf {crf} -b:v 0")));
-        options.extend(args.bitrate.map(|bitrate| format!("-b:v {bitrate}")));
+        options.extend(self.is_from_rgb.then(|| "-colorspace smpte170m".into()));
+        options.extend(rate.options());
         options.extend(args.qp.map(|qp| format!("-qp {qp}")));
         options.push(match codec {
             VideoCodec::X264 => format!(
@@ -89,7 +96,8 @@ impl Properties {
                 self.hdr_parameters("mastering-display", "cll")
             ),
             VideoCodec::X265 => format!(
-                "-preset {preset} -x265-params open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{}{} {}",
+                "-preset {preset} -x265-params open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{}{}{} {}",
+                rate.pass.map_or(String::new(), |pass| format!(":pass={pass}:slow-firstpass=0")),
                 if_lossless(":lossless=1"),
                 self.hdr_parameters("master-display", "max-cll"),
                 // Apple's players require this tag.

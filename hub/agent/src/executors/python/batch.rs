@@ -136,6 +136,7 @@ impl<'a> Batch<'a> {
             process.worker.measure(&mut self.capture)?;
         }
         process.worker.flush(&mut self.capture)?;
+        self.capture.finish()?;
         (self.usage, self.duration) = (process.worker.take_usage(), duration);
         let is_reusable = served.is_ok();
         if let Err(interruption) = served {
@@ -217,7 +218,7 @@ impl<'a> Batch<'a> {
             let mut message = vec![0; bytes as usize];
             process.fill(&mut message, deadline, &mut self.capture)?;
             if tag == Tag::Note {
-                note = message;
+                note = self.capture.masks[0].whole(&message);
                 continue;
             }
             // A slow download is not the function's fault.
@@ -232,10 +233,12 @@ impl<'a> Batch<'a> {
             return Err(Interruption::TooLarge(bytes));
         }
         self.records.append(&record::header(status, bytes))?;
+        let mut mask = (status == Status::Raised).then(|| self.capture.masks[0].of_same_length());
         while bytes > 0 {
             let part = process.part(bytes, deadline, &mut self.capture)?;
-            self.records.append(part)?;
             bytes -= part.len() as u64;
+            let masked = mask.as_mut().map(|mask| mask.push(part, bytes == 0));
+            self.records.append(masked.as_deref().unwrap_or(part))?;
         }
         if status == Status::Raised {
             // The summary is shown to the user, whose terminal must not interpret it.

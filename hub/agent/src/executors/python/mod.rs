@@ -68,11 +68,18 @@ impl Calls {
     }
 
     /// Starts a process, without waiting until it is ready.
-    fn start(&self, purpose: &Purpose, lease: LeaseId, capture: &mut Capture<'_>) -> Result<Process, Stop> {
-        let (Purpose { placement, reserved, spec }, sandboxes) = (purpose, &self.sandboxes);
+    fn start(
+        &self,
+        purpose: &Purpose,
+        lease: LeaseId,
+        secrets: Vec<(String, String)>,
+        capture: &mut Capture<'_>,
+    ) -> Result<Process, Stop> {
+        let (Purpose { placement, reserved, spec, .. }, sandboxes) = (purpose, &self.sandboxes);
         self.warm.shrink_to(placement.room);
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
-        let interpreter = self.interpreters.get(&spec.python, spec.packages.as_deref(), capture.host)?;
+        let interpreter =
+            self.interpreters.get(placement.project, &spec.python, spec.packages.as_deref(), capture.host)?;
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
@@ -89,7 +96,7 @@ impl Calls {
 
         let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
         let search_path = ("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path()));
-        let variables = Vec::from_iter([search_path].into_iter().chain(spec.env.clone()));
+        let variables = Vec::from_iter([search_path].into_iter().chain(spec.env.clone()).chain(secrets));
         let program = sandboxes.program(&Process::argv(&interpreter), &variables, lease, *reserved, &gpus, &workspace);
         Ok(Process::new(Worker::start(workspace, program, capture)?, gpus, interpreter))
     }
@@ -126,19 +133,30 @@ impl Executor for Calls {
         self.sandboxes.check_network(spec.options.network)?;
         let attempt = attempt_of(host)?;
         let (lease, logs) = (attempt.lease(), attempt.capture(spec.options.log_limit));
-        let purpose = Purpose { placement: attempt.placement(), reserved: host.resources(), spec: spec.clone() };
+        let secrets = self.sandboxes.secrets.select(&spec.options.secrets, attempt)?;
+        let purpose = Purpose {
+            placement: attempt.placement(),
+            submitter: attempt.terms().and_then(|terms| terms.submitter),
+            reserved: host.resources(),
+            spec: spec.clone(),
+        };
         let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);
         let scratch_bytes = limits.scratch_bytes.unwrap_or(u64::MAX);
         let value_bytes_max =
             scratch_bytes.clamp(records::MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - FAILURES_BYTES_MAX);
 
-        let capture =
-            Capture { logs: &logs, host: &mut *host, grace_period: limits.grace_period, can_checkpoint: false };
+        let capture = Capture {
+            logs: &logs,
+            masks: super::command::masks(&secrets),
+            host: &mut *host,
+            grace_period: limits.grace_period,
+            can_checkpoint: false,
+        };
         let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, value_bytes_max)?;
 
         let process = match self.warm.take(&purpose, (lease.job, payload.spec)) {
             Some(process) => process,
-            None => self.start(&purpose, lease, &mut batch.capture)?,
+            None => self.start(&purpose, lease, secrets, &mut batch.capture)?,
         };
         if let Some(process) = batch.run(process)? {
             self.warm.put(purpose, process);

@@ -26,6 +26,7 @@ const CALLS_MAX: usize = 200_000;
 #[derive(Clone, Debug)]
 pub struct Purpose {
     pub placement: Placement,
+    pub submitter: Option<forge_event::KeyId>,
     pub reserved: Resources,
     pub spec: Arc<Spec>,
 }
@@ -33,11 +34,13 @@ pub struct Purpose {
 impl Purpose {
     /// Whether a process that was started for one of these can serve the other.
     fn matches(&self, other: &Purpose) -> bool {
-        let owner = |purpose: &Purpose| (purpose.placement.incarnation, purpose.placement.project, purpose.reserved);
+        let owner = |purpose: &Purpose| {
+            (purpose.placement.incarnation, purpose.placement.project, purpose.submitter, purpose.reserved)
+        };
         let (a, b) = (&self.spec, &other.spec);
         owner(self) == owner(other)
-            && (&a.python, &a.packages, a.modules, &a.env, a.options.network)
-                == (&b.python, &b.packages, b.modules, &b.env, b.options.network)
+            && (&a.python, &a.packages, a.modules, &a.env, a.options.network, &a.options.secrets)
+                == (&b.python, &b.packages, b.modules, &b.env, b.options.network, &b.options.secrets)
     }
 }
 

@@ -191,7 +191,11 @@ def describe(error: BaseException) -> tuple[str, list[Any]]:
         pickled = b"".join(dump(error))
     with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:
         stderr.write(text.encode(errors="backslashreplace"))
-    return summary[:SUMMARY_CHARACTERS_MAX], [pickle.dumps((name, message, text, pickled), PROTOCOL)]
+    # The agent masks only whole secrets, so the summary must not end inside the value of a variable.
+    end = SUMMARY_CHARACTERS_MAX
+    starts = [summary.find(value, max(end - len(value) + 1, 0)) for value in os.environ.values()]
+    end = min([end, *(start for start in starts if start >= 0)])
+    return summary[:end], [pickle.dumps((name, message, text, pickled), PROTOCOL)]
 
 
 def find_in_callers(name: str) -> Any:

@@ -106,7 +106,10 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
         let allowed = seccomp::Allowed {
             // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
-            permissions: profile.commands.is_some() && (isolation.has_namespaces() || is_root),
+            permissions: profile
+                .commands
+                .as_ref()
+                .is_some_and(|commands| isolation.has_namespaces() || is_root || commands.is_installer),
             internet_sockets: has_sockets,
             // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
             unix_sockets: has_sockets && isolation.has_namespaces(),

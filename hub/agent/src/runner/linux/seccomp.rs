@@ -60,9 +60,9 @@ const PERMISSIONS: &[i64] = &[
 const UNSUPPORTED: &[i64] =
     &[libc::SYS_setxattr, libc::SYS_lsetxattr, libc::SYS_fsetxattr, SETXATTRAT, libc::SYS_fallocate];
 
-/// The flags of `clone3` are out of a filter's reach, and the supervisor would miss the memory of `memfd_create`.
-/// Programs expect some kernels to lack both.
-const MISSING: &[i64] = &[libc::SYS_clone3, libc::SYS_memfd_create];
+/// The flags of `clone3` are out of a filter's reach, and the supervisor would miss the memory that the others hold.
+/// Programs expect some kernels to lack these.
+const MISSING: &[i64] = &[libc::SYS_clone3, libc::SYS_memfd_create, libc::SYS_memfd_secret, libc::SYS_vmsplice];
 
 /// The calls whose first argument is the process that they affect.
 const CONTROL: [i64; 9] = [
@@ -86,7 +86,14 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     let always = |calls: &[i64]| BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
     let new_user = libc::CLONE_NEWUSER as u64;
     let mut rules = always(DENIED);
-    rules.insert(libc::SYS_clone, vec![when(0, MaskedEq(new_user), new_user)?]);
+    // A thread with descriptors of its own would hide them from the supervisor.
+    let (thread, files, unshare) =
+        (libc::CLONE_THREAD as u64, libc::CLONE_FILES as u64, libc::CLOSE_RANGE_UNSHARE.into());
+    rules.insert(
+        libc::SYS_clone,
+        vec![when(0, MaskedEq(new_user), new_user)?, when(0, MaskedEq(thread | files), thread)?],
+    );
+    rules.insert(libc::SYS_close_range, vec![when(2, MaskedEq(unshare), unshare)?]);
     // The limits of other processes.
     rules.insert(libc::SYS_prlimit64, vec![when(0, Ne, 0)?]);
     if !allowed.permissions {

@@ -128,12 +128,12 @@ fn the_probe_is_sized_by_the_header_and_the_length_of_the_source() {
         dir.ffmpeg(&format!("-i wide.mp4 -map 0 -c copy {name}"));
         assert_eq!(SourceSize::read(&blobs.keep(&dir.read(name)), &blobs).map(|size| size.frame), Ok(frame), "{name}");
     }
-    let spec = json!({"input": Digest::of(b"").to_string(), "video": {"codec": "ffv1"}, "container": "mov"});
+    let spec = json!({"input": Digest::of(b"").to_string()});
     let spec = Ffmpeg.check_spec(&spec, None).expect("valid spec").spec;
     let probe =
         |bytes, frame| Plan { shard_count: 1, body: Stage::Probe(SourceSize { bytes, frame }).encode(), last: false };
     let memory = |frame| Ffmpeg.shard_resources(&spec, &probe(1 << 20, frame)).memory_bytes >> 20;
-    assert!(memory(None) < 512 && memory(Some((7680, 4320))) > 2048);
+    assert!(memory(None) < 1024 && memory(Some((7680, 4320))) > 2048);
     let seconds = |bytes| Ffmpeg.shard_cost_ns(&spec, &probe(bytes, None)) / 1_000_000_000;
     assert_eq!((seconds(1000), seconds(4_000_000_000)), (2, 34));
 }

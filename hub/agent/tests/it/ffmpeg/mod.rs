@@ -1,17 +1,11 @@
 //! Transcodes with the installed ffmpeg and compares the output with a single ffmpeg run.
 
+mod bitrates;
 mod footprint;
 mod media_dir;
 mod recordings;
 mod tracks;
 
-use forge_adapters::ffmpeg::Ffmpeg;
-use forge_adapters::ffmpeg::stages::{FORMAT, Operation, Payload};
-use forge_agent::executors::ffmpeg;
-use forge_conformance::{MemoryBlobs, MemoryHost};
-use forge_event::Digest;
-use forge_kernels::host::Stop;
-use forge_projections::adapter::Adapter;
 use forge_test_support::is_full;
 use media_dir::{MediaDir, failure, transcode, warned};
 use serde_json::json;
@@ -158,15 +152,25 @@ fn unreadable_inputs_and_references_are_rejected() {
 }
 
 #[test]
-fn an_agent_of_another_class_rejects_the_shard() {
-    if MediaDir::open().is_none() {
-        return;
+fn transparency_is_kept_or_its_loss_is_reported() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i color=red@0.4:s=96x64:r=10:d=1,format=rgba -c:v libvpx-vp9 -pix_fmt yuva420p source.webm");
+    for (container, args, alpha) in [
+        ("webm", json!({"lossless": true}), 102),
+        ("webm", json!({"pix_fmt": "yuv420p"}), 255),
+        ("mp4", json!({}), 255),
+    ] {
+        let spec = json!({"video": {"codec": "libvpx-vp9", "args": args, "cell_frames": 5}, "container": container});
+        let document = transcode(&dir, "source.webm", spec, &[None]);
+        dir.ffmpeg("-c:v libvpx-vp9 -i out -pix_fmt rgba -f rawvideo pixels");
+        assert_eq!((dir.read("pixels").pop(), warned(&document, "alpha")), (Some(alpha), alpha == 255), "{document}");
     }
-    let spec = Ffmpeg.check_spec(&json!({"input": Digest::of(b"").to_string()}), None).expect("a valid spec").spec;
-    let work = Payload { format: FORMAT, spec, agent_class: "ffmpeg-0".into(), operation: Operation::Probe };
-    let blobs = MemoryBlobs::default();
-    let stop = ffmpeg::run(&work.encode(), &mut MemoryHost::new(&blobs)).expect_err("another class");
-    assert!(matches!(stop, Stop::Failed { code: "agent-class-differs", .. }));
-    assert!(!Ffmpeg.is_permanent("agent-class-differs"), "another agent can run the shard");
-    assert_eq!(ffmpeg::run(b"what", &mut MemoryHost::new(&blobs)), Err(Stop::BadPayload));
+}
+
+#[test]
+fn a_conversion_from_rgb_is_labelled_and_reported() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i testsrc=s=96x64:d=0.2 -c:v png -pix_fmt rgb48be source.mov");
+    assert!(warned(&transcode(&dir, "source.mov", json!({}), &[None]), "reduced from rgb48be"));
+    assert_eq!(dir.probe("out", "stream=color_space"), ["color_space=smpte170m"]);
 }

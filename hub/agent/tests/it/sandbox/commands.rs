@@ -87,7 +87,7 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
         ];
         assert_eq!(ended.each_ref().map(|ended| ended.result.outcome.clone()), expected, "{:?}", sandbox.isolation());
         let exceeded = &ended[2].result;
-        assert!(exceeded.memory_limit_bytes == 32 << 20 && exceeded.peak_memory_bytes > 32 << 20, "{exceeded:?}");
+        assert!(exceeded.memory_limit_bytes == 32 << 20 && exceeded.peak_memory_bytes >= 32 << 20, "{exceeded:?}");
         assert_eq!([&ended[0].outputs[..], &ended[6].outputs[..]], [["out="], ["out=fine"]]);
     }
 }

@@ -215,3 +215,35 @@ fn an_agent_that_stops_leaves_no_files() {
         assert_eq!(fs::read_dir(data.path().join("scratch")).expect("list the directory").count(), 0);
     }
 }
+
+#[test]
+fn memory_and_disk_space_count_however_they_are_held() {
+    if !Path::new("/usr/bin/python3").exists() {
+        return forge_test_support::skip("/usr/bin/python3 is not installed");
+    }
+    let deleted = "f = tempfile.TemporaryFile(buffering=0); f.write(bytes(4 << 20))";
+    let cases = [
+        (format!("{deleted}; kept.append(f)"), Outcome::OutOfDisk),
+        (format!("{deleted}; socket.send_fds(a, [b'x'], [f.fileno()])"), Outcome::OutOfDisk),
+        (
+            "m = mmap.mmap(-1, 1 << 20); m.write(bytes(1 << 20)); m.madvise(mmap.MADV_DONTNEED); kept.append(m)".into(),
+            Outcome::OutOfMemory,
+        ),
+        (
+            "kept += socket.socketpair() + socket.socketpair(); [s.send(bytes(150_000)) for s in kept[-4:]]".into(),
+            Outcome::OutOfMemory,
+        ),
+    ];
+    for sandbox in confining().take(1) {
+        for (step, outcome) in &cases {
+            let program = format!(
+                "import mmap, socket, tempfile, time\nkept, (a, b) = [], socket.socketpair()\n\
+                 for _ in range(50): {step}; time.sleep(0.01)\ntime.sleep(20)"
+            );
+            let mut job = Job::new(sandbox, json!({"argv": ["/usr/bin/python3", "-c", program]}), &[]);
+            (job.resources.memory_bytes, job.resources.scratch_bytes) = (32 << 20, 8 << 20);
+            let ended = job.run(0);
+            assert_eq!(ended.result.outcome, *outcome, "{step}: {ended:?}");
+        }
+    }
+}

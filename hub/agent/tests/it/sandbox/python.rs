@@ -36,6 +36,7 @@ struct Agent {
     calls: Calls,
     version: &'static str,
     placement: Placement,
+    submitter: Option<forge_event::KeyId>,
     _data: TempDir,
 }
 
@@ -58,7 +59,7 @@ impl Agent {
         let config = AgentConfig { slots: 4, pythons, ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));
         let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
-        Some(Agent { calls, version, placement, _data: data })
+        Some(Agent { calls, version, placement, submitter: None, _data: data })
     }
 
     fn count(&self) -> String {
@@ -82,7 +83,12 @@ impl Agent {
         let payload =
             Payload { task: 0, items: statements.len() as u32, spec: Digest::of(&spec), inline_spec: Some(spec) };
         let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
-        let terms = TaskTerms { batch_size: statements.len() as u32, time_left: DurationMs(60_000), checkpoint: None };
+        let terms = TaskTerms {
+            batch_size: statements.len() as u32,
+            time_left: DurationMs(60_000),
+            submitter: self.submitter,
+            ..TaskTerms::default()
+        };
         let mut host = CallHost { blobs, attempt: attempt.with_terms(Some(terms), Shutdown::default()) };
         let result = TaskResult::decode(&self.calls.run(&payload.encode(), &mut host)?).expect("a result");
         let value = match (result.value, host.attempt.take_value()) {
@@ -145,7 +151,7 @@ fn batch_ends_with_its_first_failure_at_every_level() {
 }
 
 #[test]
-fn worker_serves_only_its_own_project() {
+fn worker_serves_only_its_own_project_and_api_key() {
     let Some(mut agent) = confining().next().and_then(Agent::new) else { return };
     let own = agent.placement;
     let (project, incarnation) = (ProjectId(9), EventIndex(9));
@@ -154,6 +160,8 @@ fn worker_serves_only_its_own_project() {
         agent.count()
     });
     assert_eq!(counts, ["1", "2", "1", "1", "3"]);
+    agent.submitter = Some(forge_event::KeyId(9));
+    assert_eq!(agent.count(), "1");
 }
 
 #[test]

@@ -91,7 +91,7 @@ pub struct RunOptions {
     /// Where the program saves its state; after exit code 85 it resumes with that, on any agent (repeatable)
     #[arg(long, value_name = "PATH", help_heading = TASK)]
     pub checkpoint: Vec<String>,
-    /// Set an environment variable, or pass on your own (repeatable)
+    /// Set an environment variable, or pass on your own; only you can see its value, but use --secret for credentials (repeatable)
     #[arg(long, value_name = "NAME[=VALUE]", help_heading = TASK)]
     pub env: Vec<String>,
     /// Read stdin to its end, and pass it to the program

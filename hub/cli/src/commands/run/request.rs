@@ -227,6 +227,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         cpus_from: take_column(job.get_mut("requirements"), "cpus"),
         memory_from: take_column(job.get_mut("requirements"), "mem_bytes_min"),
         time_limit_from: take_column(Some(&mut task), "time_limit"),
+        env_values: None,
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
         deterministic: options.deterministic,
         seed: options.seed.unwrap_or_default(),

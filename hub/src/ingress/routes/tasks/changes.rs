@@ -43,6 +43,7 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
         let mut submission =
             dependencies::read_submission(&request, submitted.project, &wanted.as_submission(&submitted)).await?;
         check_inputs(&request, &submission).await?;
+        crate::ingress::routes::variables::hide(&request, &mut submission.fact).await?;
         submission.fact.after.clone_from(&submitted.after);
         fact = plan(&request, job, submission).await?;
     }
@@ -61,7 +62,7 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
 async fn plan(request: &ApiRequest, job: JobId, submission: Submission) -> Result<TasksAdded, ApiError> {
     let hub = request.hub().clone();
     let (mut listed, plan) = with_adapter(request, &submission, Some(job), move |adapter, fact, blobs| {
-        let invalid = |Fault { code, detail }| vec![SpecFault { pointer: "/spec".into(), code, detail, fix: None }];
+        let invalid = |Fault { code, detail, .. }| vec![SpecFault { pointer: "/spec".into(), code, detail, fix: None }];
         let listed = adapter
             .manifest(&fact.spec)
             .map(|manifest| adapter.listed_inputs(&manifest, blobs))

@@ -146,7 +146,7 @@ pub struct Rows<'a> {
     blobs: &'a dyn Blobs,
 }
 
-fn blob_problem(Fault { code, detail }: Fault) -> Problem {
+fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
     let detail = format!("failed to read the job's files: {detail}");
     match code {
         "blob-lost" => lost(detail),

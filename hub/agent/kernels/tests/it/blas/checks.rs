@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Outcome {
     Succeeded,
-    /// The tile was accepted, and replaced by a later stage.
-    Repaired,
+    /// The tile was accepted, and then named by the check of the output.
+    Traced,
     /// The tile was rejected on arrival, so another agent would compute it.
     TileRejected,
     Failed(&'static str),
@@ -29,15 +29,12 @@ fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn
     loop {
         let past = JobProgress { spec, stages: &forge_conformance::finished_stages(&done) };
         if done.last().is_some_and(|(plan, _)| plan.last) {
-            let document = match Blas.reduce(&past, blobs) {
-                Ok(document) => document,
-                Err(fault) => return Outcome::Failed(fault.code),
+            return match Blas.reduce(&past, blobs) {
+                Ok(_) if is_altered => Outcome::Failed("a wrong output"),
+                Ok(_) => Outcome::Succeeded,
+                Err(fault) if places.iter().all(|(_, shard)| fault.suspects.contains(*shard)) => Outcome::Traced,
+                Err(fault) => Outcome::Failed(fault.code),
             };
-            if !is_altered {
-                return Outcome::Succeeded;
-            }
-            let is_right = Ok(document) == test_job(job.clone(), blobs).job(None, false);
-            return if is_right { Outcome::Repaired } else { Outcome::Failed("a wrong output") };
         }
         let plan = Blas.plan(&past, PlanHints::default(), blobs).expect("a plan");
         let mut accumulator = Blas.new_accumulator(spec, &plan.body);
@@ -143,7 +140,38 @@ fn a_column_with_nan_does_not_hide_errors_in_other_columns() {
 }
 
 #[test]
-fn wrong_tiles_of_a_large_product_are_computed_again() {
+fn a_huge_entry_does_not_hide_errors_elsewhere() {
+    let (rng, blobs) = (&mut SplitMix64(17), &MemoryBlobs::default());
+    for huge in [1e20, -1e200, f64::MAX] {
+        let mut random = |rows: usize, cols: usize, is_huge| {
+            let mut entries = rng.matrix::<f64>(rows * cols);
+            entries[3 * cols + 7] = if is_huge { huge } else { 1.0 };
+            npy(blobs, &[rows as u64, cols as u64], &entries)
+        };
+        for is_in_b in [true, false] {
+            let spec = json!({"A": random(20, 12, false), "B": random(12, 16, is_in_b), "C": random(20, 16, !is_in_b), "beta": 1});
+            assert_eq!(run_changed::<f64>(&spec, (0, 0), blobs, &|_| {}), Outcome::Succeeded, "{huge}");
+            for col in [0, 5, 10, 15] {
+                assert_eq!(
+                    run_changed::<f64>(&spec, (0, 0), blobs, &|tile| tile[3 * 16 + col] += 1e-6),
+                    Outcome::TileRejected,
+                    "{huge}"
+                );
+            }
+        }
+    }
+    let mut a = definite::<f64>(rng, 24);
+    (0..24).flat_map(|at| [5 * 24 + at, at * 24 + 5]).for_each(|at| a[at] *= 1e20);
+    assert_errors_are_detected::<f64>(
+        &json!({"op": "cholesky", "A": npy(blobs, &[24, 24], &a), "tile": [8, 8]}),
+        (1, 1),
+        8,
+        blobs,
+    );
+}
+
+#[test]
+fn wrong_tiles_of_a_large_product_are_traced() {
     let (rng, blobs) = (&mut SplitMix64(15), &MemoryBlobs::default());
     let mut random = |shape: &[u64]| npy(blobs, shape, &rng.matrix::<f64>(shape.iter().product::<u64>() as usize));
     // The sign of one entry below the diagonal of a tile with five columns.
@@ -159,8 +187,7 @@ fn wrong_tiles_of_a_large_product_are_computed_again() {
         // A sample may find the error first.
         let outcome = |shard: &u32| run(&spec, &[(0, 7), (0, *shard)], blobs, &negate);
         let missed = (40..64).find(|shard| outcome(shard) != Outcome::TileRejected).expect("few tiles are sampled");
-        assert_eq!(outcome(&missed), Outcome::Repaired, "{spec}");
-        assert_eq!(run(&spec, &[(0, missed), (1, 0)], blobs, &negate), Outcome::TileRejected, "{spec}");
+        assert_eq!(outcome(&missed), Outcome::Traced, "{spec}");
     }
 }
 

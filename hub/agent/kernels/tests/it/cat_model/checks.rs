@@ -92,6 +92,7 @@ fn impossible_annual_loss_is_flagged() {
         events: Digest::default(),
         event_count: 2,
         rate: 0.5,
+        year_ns: 1,
         loss_min: 1.5,
     };
     let plan = encode(&Stage::Years(stage));

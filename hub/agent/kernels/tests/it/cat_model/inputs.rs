@@ -58,7 +58,10 @@ fn southern_hemisphere_mirrors_the_northern() {
 fn unequal_steps_are_accepted_and_gaps_cause_warnings() {
     let uneven = tracks(same, same).replace("a,2,6,", "a,2,2.5,").replace("a,3,6,", "a,3,18,");
     let (_, document) = run(&uneven, &points(same, same), |_| ());
-    assert_eq!(document["warnings"][0], "1 track segment longer than 12 hours (the first on line 5)");
+    assert_eq!(
+        document["warnings"][0],
+        "1 track segment longer than 12 hours, as when two storms share an ID (the first on line 5)"
+    );
     assert!(document["aal"]["value"].as_f64() > Some(0.0));
 }
 

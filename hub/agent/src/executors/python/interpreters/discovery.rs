@@ -69,7 +69,7 @@ impl Python {
 
     fn probe(program: &Path) -> Result<Python, PythonError> {
         let error = |reason: String| PythonError { program: program.into(), reason };
-        let output = tool::run(tool::command(program).args(["-I", "-c", PROBE]), PROBE_TIME_MAX, &mut || Ok(()));
+        let output = tool::run(tool::command(program).args(["-I", "-c", PROBE]), PROBE_TIME_MAX);
         let output = output.map_err(|failure| error(failure.to_string()))?;
         // Start-up files may print something too.
         let probe = output.lines().find_map(|line| serde_json::from_str::<Probe>(line).ok());
@@ -124,7 +124,7 @@ pub(super) fn search(search_path: &str) -> Vec<Python> {
 pub fn uv(pythons: &[Python]) -> Option<PathBuf> {
     let neighbours = pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv"));
     let candidates = Vec::from_iter(on_path("uv", &search_path()).chain(neighbours));
-    let works = |uv: &PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX, &mut || Ok(())).is_ok();
+    let works = |uv: &PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
     candidates.into_iter().filter_map(|uv| std::path::absolute(uv).ok()).find(works)
 }
 

@@ -2,6 +2,7 @@
 
 mod discovery;
 mod environment;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod tool;
@@ -13,6 +14,7 @@ use crate::executors::TaskConfig;
 use crate::runner::Sandbox;
 use environment::{Builder, Directory};
 use forge_adapters::python::ENVIRONMENT_FAILED;
+use forge_event::ProjectId;
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -37,6 +39,8 @@ pub struct Interpreter {
 /// What an environment is built from.
 #[derive(Clone, PartialEq, Debug)]
 struct Key {
+    /// Projects share nothing that a package of theirs could have tampered with.
+    project: ProjectId,
     version: String,
     /// Sorted, without duplicates.
     packages: Vec<String>,
@@ -47,26 +51,36 @@ struct Key {
 struct Cache {
     /// The least recently used comes first.
     environments: Vec<(Key, Arc<Interpreter>)>,
-    failures: Vec<(Key, Instant, Stop)>,
+    /// Each with the memory that its build had, because one with more may succeed.
+    failures: Vec<(Key, Instant, u64, Stop)>,
 }
 
 impl Cache {
-    fn get(&mut self, key: &Key) -> Option<Result<Arc<Interpreter>, Stop>> {
+    fn get(&mut self, key: &Key, memory_bytes: u64) -> Option<Result<Arc<Interpreter>, Stop>> {
         if let Some(index) = self.environments.iter().position(|(known, _)| known == key) {
             let found = self.environments[index].1.clone();
             self.environments[index..].rotate_left(1);
             return Some(Ok(found));
         }
-        self.failures.retain(|(_, at, _)| at.elapsed() < FAILURE_LIFETIME);
-        self.failures.iter().find(|(known, ..)| known == key).map(|(.., failure)| Err(failure.clone()))
+        self.failures.retain(|(_, at, ..)| at.elapsed() < FAILURE_LIFETIME);
+        self.failures
+            .iter()
+            .find(|(known, _, tried, _)| known == key && memory_bytes <= *tried)
+            .map(|(.., failure)| Err(failure.clone()))
     }
 
     /// Records the outcome of a build. Returns the environments that no longer fit, which are deleted when dropped.
-    fn insert(&mut self, key: Key, built: &Result<Arc<Interpreter>, Stop>, bytes_max: u64) -> Vec<Arc<Interpreter>> {
+    fn insert(
+        &mut self,
+        key: Key,
+        memory_bytes: u64,
+        built: &Result<Arc<Interpreter>, Stop>,
+        bytes_max: u64,
+    ) -> Vec<Arc<Interpreter>> {
         match built {
             Ok(interpreter) => self.environments.push((key, interpreter.clone())),
             Err(failure @ Stop::Failed { code: ENVIRONMENT_FAILED, .. }) => {
-                self.failures.push((key, Instant::now(), failure.clone()));
+                self.failures.push((key, Instant::now(), memory_bytes, failure.clone()));
             }
             Err(_) => {}
         }
@@ -97,7 +111,7 @@ impl Interpreters {
     /// Returns the interpreters of the agent with this configuration, whose workers run in `sandbox`.
     pub fn new(config: &TaskConfig, sandbox: &Sandbox) -> Interpreters {
         let pythons = discovery::pythons(&config.pythons).to_vec();
-        let builder = Builder::new(config, sandbox.isolation(), discovery::uv(&pythons));
+        let builder = Builder::new(config, sandbox.clone(), discovery::uv(&pythons));
         Interpreters { pythons, cache: Mutex::default(), builder: Mutex::new(builder) }
     }
 
@@ -110,6 +124,7 @@ impl Interpreters {
     /// Fails with `python-not-found`, `environment-failed` or `agent-disk-full`, or if `host` cancels.
     pub fn get(
         &self,
+        project: ProjectId,
         version: &str,
         packages: Option<&[String]>,
         host: &mut dyn Host,
@@ -122,9 +137,10 @@ impl Interpreters {
             let (program, readable) = (python.executable.clone(), python.readable.clone());
             return Ok(Arc::new(Interpreter { program, readable, directory: None }));
         };
-        let mut key = Key { version: version.into(), packages: packages.into() };
+        let mut key = Key { project, version: version.into(), packages: packages.into() };
         key.packages.sort();
         key.packages.dedup();
+        let memory_bytes = host.resources().memory_bytes;
         let builder = loop {
             // A builder records its outcome before it unlocks, so this order never builds an environment twice.
             let builder = match self.builder.try_lock() {
@@ -132,7 +148,7 @@ impl Interpreters {
                 Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
                 Err(TryLockError::WouldBlock) => None,
             };
-            let known = self.cache().get(&key);
+            let known = self.cache().get(&key, memory_bytes);
             match (known, builder) {
                 (Some(known), _) => return known,
                 (None, Some(builder)) => break builder,
@@ -140,13 +156,13 @@ impl Interpreters {
             }
             std::thread::sleep(tool::POLL_INTERVAL);
         };
-        let built = builder.build(python, &key.packages, host).map(|directory| {
+        let built = builder.build(project, python, &key.packages, host).map(|directory| {
             // What a wheel has put into the environment, such as a `pyvenv.cfg` of its own, must grant nothing.
             let readable = python.base_readable.iter().cloned().chain([directory.prefix().to_owned()]).collect();
             let program = directory.prefix().join("bin/python").to_string_lossy().into_owned();
             Arc::new(Interpreter { program, readable, directory: Some(directory) })
         });
-        let evicted = self.cache().insert(key, &built, builder.bytes_max);
+        let evicted = self.cache().insert(key, memory_bytes, &built, builder.bytes_max);
         // Deleting takes a while, so the cache is unlocked by now.
         drop(evicted);
         built

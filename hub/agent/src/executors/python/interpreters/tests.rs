@@ -16,6 +16,8 @@ echo "$last" >> "$0.log"
 case $last in
 missing) echo "missing was not found" >&2; exit 1 ;;
 hanging) if mkdir "$0.hung"; then exec sleep 600; fi ;;
+link) rm -r "$prefix"; ln -s / "$prefix" ;;
+huge) head -c 2000000 /dev/zero > "$prefix/data" ;;
 large*) head -c 600000 /dev/zero > "$prefix/data" ;;
 esac"#;
 
@@ -40,25 +42,35 @@ struct Agent {
 }
 
 impl Agent {
-    /// Has 1 MiB for environments.
+    /// Has 1 MiB for environments, and does not confine uv, which keeps a log.
     fn new() -> Agent {
+        Agent::at(Isolation::Process)
+    }
+
+    fn at(isolation: Isolation) -> Agent {
         let folder = tempfile::tempdir().expect("create a directory");
+        fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("open it to `nobody`");
         let (uv, data) = (folder.path().join("uv"), folder.path().join("data"));
         script(&uv, UV);
         let pythons = Python::probe_all(&[python(folder.path(), "python", "cpython", 11)]).expect("an interpreter");
         let config = TaskConfig { data, cores: 1, cache_bytes: 1 << 20, ..TaskConfig::default() };
-        let builder = Mutex::new(Builder::new(&config, Isolation::Full, Some(uv)));
+        let builder = Mutex::new(Builder::new(&config, sandbox(isolation), Some(uv)));
         Agent { interpreters: Interpreters { pythons, cache: Mutex::default(), builder }, folder }
     }
 
     fn get(&self, package: &str) -> Result<Arc<Interpreter>, Stop> {
-        self.interpreters.get("3.11", Some(&[package.to_owned()]), &mut Bare)
+        self.interpreters.get(ProjectId(1), "3.11", Some(&[package.to_owned()]), &mut Bare)
     }
 
     /// Returns the packages that uv was asked to install.
     fn installs(&self) -> String {
         fs::read_to_string(self.folder.path().join("uv.log")).unwrap_or_default().trim().replace('\n', " ")
     }
+}
+
+/// Cargo builds the runner along with the integration tests, but tells only those where it is.
+fn sandbox(isolation: Isolation) -> Sandbox {
+    Sandbox::new(std::env::current_exe().expect("a path").with_file_name("../forge-runner"), isolation)
 }
 
 fn prefix(interpreter: &Interpreter) -> PathBuf {
@@ -143,7 +155,7 @@ fn cancelled_build_is_started_again_by_the_next_task() {
     }
     let agent = Agent::new();
     let mut host = CancelsOnceExists(agent.folder.path().join("uv.hung"));
-    let cancelled = agent.interpreters.get("3.11", Some(&["hanging".to_owned()]), &mut host);
+    let cancelled = agent.interpreters.get(ProjectId(1), "3.11", Some(&["hanging".to_owned()]), &mut host);
     assert_eq!(cancelled.err(), Some(Stop::Cancelled));
     agent.get("hanging").expect("an environment");
     assert_eq!(agent.installs(), "hanging hanging");
@@ -160,8 +172,14 @@ fn only_unused_environments_are_evicted() {
 }
 
 #[test]
-fn environment_is_the_only_readable_part_of_the_data_directory() {
-    let agent = Agent::new();
+fn builds_and_their_environments_are_confined() {
+    if let Err(reason) = sandbox(Isolation::Full).check(&std::env::temp_dir()) {
+        return eprintln!("skipped: {reason}");
+    }
+    let agent = Agent::at(Isolation::Full);
+    assert!(agent.get("link").is_err(), "a link would give workers all that it leads to");
+    assert!(matches!(agent.get("huge"), Err(Stop::Failed { detail, .. }) if detail.contains("limit of 1 MiB")));
+    assert_eq!(agent.installs(), "", "uv wrote its log outside the sandbox");
     let data = agent.folder.path().canonicalize().expect("the directory exists").join("data");
     readable::hide(&data);
     let (own, other) = (agent.get("a").expect("an environment"), agent.get("b").expect("an environment"));

@@ -1,6 +1,5 @@
-//! Runs a program of the agent's owner, such as Python or uv, outside the sandbox.
+//! Runs an interpreter of the agent's owner outside the sandbox.
 
-use forge_kernels::host::Stop;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -23,8 +22,6 @@ pub enum ToolError {
     Timeout(Duration),
     #[error("failed ({status}): {output}")]
     Failed { status: ExitStatus, output: String },
-    #[error("was stopped")]
-    Stopped(Stop),
 }
 
 /// Returns a command that does not inherit the agent's own variables, which include its token.
@@ -48,12 +45,8 @@ impl Drop for Running {
     }
 }
 
-/// Runs a program, and returns the end of what it printed to stdout and stderr. An error from `tick` kills it.
-pub fn run(
-    command: &mut Command,
-    time_max: Duration,
-    tick: &mut dyn FnMut() -> Result<(), Stop>,
-) -> Result<String, ToolError> {
+/// Runs a program, and returns the end of what it printed to stdout and stderr.
+pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolError> {
     // Unlike a pipe, a file never blocks the program.
     let log = tempfile::tempfile()?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?).process_group(0);
@@ -66,7 +59,6 @@ pub fn run(
         if began.elapsed() > time_max {
             return Err(ToolError::Timeout(time_max));
         }
-        tick().map_err(ToolError::Stopped)?;
         std::thread::sleep(POLL_INTERVAL);
     }
 }

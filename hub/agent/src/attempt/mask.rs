@@ -1,0 +1,76 @@
+//! Replaces secrets in a stream with asterisks, wherever its writes are cut.
+
+const ASTERISK_COUNT: usize = 3;
+
+#[derive(Clone, Default)]
+pub struct Mask {
+    /// Not empty, and longest first.
+    secrets: Vec<Vec<u8>>,
+    /// The end of the stream so far, if a secret starts like it.
+    held: Vec<u8>,
+    keeps_length: bool,
+}
+
+impl Mask {
+    pub fn new<'a>(secrets: impl Iterator<Item = &'a str>) -> Mask {
+        // Programs often print a key file line by line. Its short lines, such as braces, give nothing away.
+        let parts =
+            secrets.flat_map(|secret| secret.lines().map(str::trim).filter(|line| line.len() >= 8).chain([secret]));
+        let mut secrets = Vec::from_iter(parts.filter(|part| !part.is_empty()).map(Vec::from));
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        secrets.dedup();
+        Mask { secrets, ..Mask::default() }
+    }
+
+    /// Returns a mask for another stream, with an asterisk for each byte, so that a format with length prefixes stays valid.
+    pub fn of_same_length(&self) -> Mask {
+        Mask { secrets: self.secrets.clone(), held: Vec::new(), keeps_length: true }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.secrets.is_empty()
+    }
+
+    /// Masks a text that is not part of the stream.
+    pub fn whole(&self, text: &[u8]) -> Vec<u8> {
+        Mask { secrets: self.secrets.clone(), ..Mask::default() }.push(text, true)
+    }
+
+    /// Takes the next part of the stream, and returns what can be shown. Nothing is held back if it `is_last`.
+    pub fn push(&mut self, bytes: &[u8], is_last: bool) -> Vec<u8> {
+        let all = [&self.held, bytes].concat();
+        let (mut rest, mut shown) = (&all[..], Vec::with_capacity(all.len()));
+        while let [first, others @ ..] = rest {
+            let mut candidates = self.secrets.iter().filter(|secret| secret[0] == *first);
+            match candidates.find(|secret| rest.starts_with(secret) || !is_last && secret.starts_with(rest)) {
+                Some(secret) if secret.len() > rest.len() => break,
+                Some(secret) => {
+                    shown.resize(shown.len() + if self.keeps_length { secret.len() } else { ASTERISK_COUNT }, b'*');
+                    rest = &rest[secret.len()..];
+                }
+                None => {
+                    shown.push(*first);
+                    rest = others;
+                }
+            }
+        }
+        self.held = rest.into();
+        shown
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_masked_wherever_the_stream_is_cut() {
+        let text = b"aab abc ab\n> second line\na";
+        for size in 1..=text.len() {
+            let mut mask = Mask::new(["ab", "abc", "first line\nsecond line"].into_iter());
+            let mut shown = Vec::from_iter(text.chunks(size).flat_map(|part| mask.push(part, false)));
+            shown.extend(mask.push(&[], true));
+            assert_eq!(String::from_utf8_lossy(&shown), "a*** *** ***\n> ***\na", "in parts of {size}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The rate control of one run of ffmpeg.
+
+use forge_adapters::ffmpeg::codec::{VideoCodec, Word};
+use forge_adapters::ffmpeg::outline::Outline;
+use forge_adapters::ffmpeg::rate_control::{BITRATE_MAX, BITRATE_MIN, Buffer};
+use forge_adapters::ffmpeg::spec::Video;
+
+#[derive(Clone, Copy)]
+pub struct Rate<'a> {
+    codec: VideoCodec,
+    pub preset: &'a str,
+    crf: Option<u8>,
+    /// Bits per second.
+    pub bitrate: Option<u32>,
+    buffer: Option<Buffer>,
+    /// 1 writes the encoder's statistics, and 2 reads them.
+    pub pass: Option<u8>,
+}
+
+impl<'a> Rate<'a> {
+    /// Returns the spec's settings, for a single pass.
+    pub fn of(Video { codec, args, .. }: &'a Video, outline: &Outline) -> Rate<'a> {
+        let (preset, buffer) = (args.preset.as_ref().map_or("", Word::as_str), Buffer::of(args, outline));
+        let rate = Rate { codec: *codec, preset, crf: args.crf, bitrate: None, buffer, pass: None };
+        args.bitrate.map_or(rate, |bitrate| rate.aiming_at(bitrate.into()))
+    }
+
+    /// Returns the settings for measuring a segment at a percentage of the codec's highest rate factor.
+    pub fn for_analysis(codec: VideoCodec, crf_percent: u64) -> Rate<'a> {
+        let crf = codec.crf().map(|(_, max)| (max * crf_percent / 100) as u8);
+        Rate { codec, preset: codec.analysis_preset(), crf, bitrate: None, buffer: None, pass: None }
+    }
+
+    /// Returns these settings for a video whose segments have different targets, up to `bitrate_max`.
+    ///
+    /// x264 and x265 derive the level in their headers from the target unless there is a cap, so they get a loose one.
+    pub fn up_to(self, bitrate_max: u32) -> Rate<'a> {
+        let rate = bitrate_max.saturating_mul(8).min(BITRATE_MAX);
+        let has_level = matches!(self.codec, VideoCodec::X264 | VideoCodec::X265);
+        Rate { buffer: self.buffer.or(has_level.then_some(Buffer { rate, bits: rate, initial_bits: rate })), ..self }
+    }
+
+    /// Returns these settings with another target, as far as the cap allows.
+    pub fn aiming_at(self, bitrate: u64) -> Rate<'a> {
+        // x264 takes a target that equals the cap for a constant bitrate, and writes other headers.
+        let cap = self.buffer.map_or(BITRATE_MAX, |buffer| buffer.rate.saturating_sub(1000));
+        Rate { bitrate: Some((bitrate.min(cap.into()) as u32).max(BITRATE_MIN)), ..self }
+    }
+
+    pub fn in_pass(self, pass: u8) -> Rate<'a> {
+        Rate { pass: Some(pass), ..self }
+    }
+
+    /// Returns the option that tells the encoder for how many ticks of its time base a frame lasts, if it has to be told.
+    ///
+    /// Before ffmpeg 7, libvpx assumes one tick, and spends a fraction of its bitrate.
+    pub fn frame_duration(&self, ticks: i64) -> Option<String> {
+        let versions = super::version_text(&std::env::temp_dir())?;
+        let major: u32 = versions.split_once("\nlibavcodec")?.1.split('.').next()?.trim().parse().ok()?;
+        (self.codec == VideoCodec::Vp9 && major < 61).then(|| format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
+    }
+
+    pub fn options(&self) -> impl Iterator<Item = String> {
+        // In VP9, a bitrate next to a rate factor selects constrained quality.
+        let ceiling = self.buffer.filter(|_| self.codec == VideoCodec::Vp9).map_or(0, |buffer| buffer.rate);
+        let options = [
+            self.crf.map(|crf| format!("-crf {crf} -b:v {ceiling}")),
+            self.bitrate.map(|bitrate| format!("-b:v {bitrate}")),
+            self.buffer.map(|Buffer { rate, bits, initial_bits }| {
+                format!("-maxrate {rate} -bufsize {bits} -rc_init_occupancy {initial_bits}")
+            }),
+            // x265 takes this among its own parameters.
+            self.pass.filter(|_| self.codec != VideoCodec::X265).map(|pass| format!("-pass {pass}")),
+        ];
+        options.into_iter().flatten()
+    }
+}

@@ -1,0 +1,50 @@
+//! The settings with which an agent's owner tells uv where to find packages. A build gets no others.
+
+use std::path::PathBuf;
+
+/// How the names of the variables begin, in any case.
+const PREFIXES: [&str; 7] =
+    ["UV_", "SSL_CERT_", "SSL_CLIENT_CERT", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
+/// These name files that a build has its own versions of.
+const REPLACED: [&str; 2] = ["UV_CACHE_DIR", "UV_CONFIG_FILE"];
+
+pub struct Settings {
+    pub variables: Vec<(String, String)>,
+    /// Paths in the build's home directory, with their contents. Its user may not be allowed to read the originals.
+    pub files: Vec<(&'static str, String)>,
+}
+
+impl Settings {
+    /// The folder in the build's home directory that takes the place of `/etc`.
+    pub const SYSTEM: &str = "etc";
+
+    pub fn read() -> Settings {
+        let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let is_wanted = |name: &str| PREFIXES.iter().any(|start| name.starts_with(start)) && !REPLACED.contains(&name);
+        let (named, home) =
+            (|variable| std::env::var_os(variable).map(PathBuf::from), std::env::home_dir().unwrap_or("/".into()));
+        let own = named("XDG_CONFIG_HOME").unwrap_or(home.join(".config")).join("uv/uv.toml");
+        let files = [
+            (".netrc", named("NETRC").unwrap_or(home.join(".netrc"))),
+            (".config/uv/uv.toml", named("UV_CONFIG_FILE").unwrap_or(own)),
+            ("etc/uv/uv.toml", "/etc/uv/uv.toml".into()),
+        ];
+        Settings {
+            variables: all.filter(|(name, _)| is_wanted(&name.to_uppercase())).collect(),
+            files: files
+                .into_iter()
+                .filter_map(|(name, path)| Some((name, std::fs::read_to_string(path).ok()?)))
+                .collect(),
+        }
+    }
+
+    /// Returns the absolute paths that the settings mention, such as certificates and folders of wheels.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        let quoted = self.files.iter().flat_map(|(_, text)| text.split(['"', '\'']));
+        let listed = self.variables.iter().flat_map(|(_, value)| value.split([',', ' ']).chain([&**value]));
+        quoted
+            .chain(listed)
+            .map(|word| PathBuf::from(word.trim_start_matches("file://")))
+            .filter(|path| path.is_absolute())
+    }
+}

@@ -1,0 +1,85 @@
+//! The secrets that an agent's owner provides for tasks. The hub learns only their names.
+
+use crate::attempt::Attempt;
+use forge_event::CommandConsent;
+use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
+use forge_kernels::host::Stop;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Linux allows twice as much in one environment variable.
+const VALUE_BYTES_MAX: usize = 64 << 10;
+/// A shorter value would turn up in ordinary output, which masking would then garble.
+const VALUE_BYTES_MIN: usize = 8;
+
+/// Values by project, as its owner has listed it, and by name.
+#[derive(Clone, Default)]
+pub struct Secrets(BTreeMap<(String, String), String>);
+
+impl fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl Secrets {
+    /// Reads secrets that are given as `[PROJECT:]NAME[=@FILE]`, from the environment variable `NAME` or from the file,
+    /// which tasks then cannot read. `PROJECT` is one of `projects`, and can be left out if there is only one.
+    ///
+    /// # Errors
+    /// A message that names the secret, and never has its value.
+    pub fn read(given: &[String], projects: &[String]) -> Result<Secrets, String> {
+        if given.len() > WORDS_MAX {
+            return Err(format!("an agent can provide at most {WORDS_MAX} secrets"));
+        }
+        let read = |text: &String| {
+            let (target, source) =
+                text.split_once('=').map_or((&**text, None), |(target, source)| (target, Some(source)));
+            read_one(target, source, projects).map_err(|why| format!("secret `{target}`: {why}"))
+        };
+        given.iter().map(read).collect::<Result<_, _>>().map(Secrets)
+    }
+
+    pub(crate) fn names(&self) -> Vec<(String, String)> {
+        self.0.keys().cloned().collect()
+    }
+
+    /// Returns the secrets with these names for the project of an attempt, as environment variables.
+    pub(crate) fn select(&self, names: &[String], attempt: &Attempt) -> Result<Vec<(String, String)>, Stop> {
+        let (project, project_name) =
+            (attempt.placement().project, attempt.terms().map_or("", |terms| &terms.project_name));
+        let find = |name: &String| {
+            let mut named = self.0.iter().filter(|((_, known), _)| known == name);
+            let found = named.find(|((entry, _), _)| CommandConsent::is_entry_for(entry, project, project_name));
+            let missing =
+                || Stop::failed("secret-not-provided", format!("this agent has no secret `{name}` for the project"));
+            Ok((name.clone(), found.ok_or_else(missing)?.1.clone()))
+        };
+        names.iter().map(find).collect()
+    }
+}
+
+fn read_one(target: &str, source: Option<&str>, projects: &[String]) -> Result<((String, String), String), String> {
+    let (project, name) = match (target.rsplit_once(':'), projects) {
+        (Some((project, name)), _) if projects.iter().any(|allowed| allowed == project) => (project, name),
+        (None, [only]) => (&**only, target),
+        _ => return Err(format!("expected PROJECT:NAME, with one of the allowed projects: {}", projects.join(", "))),
+    };
+    let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    if !is_word || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.starts_with("FORGE_") {
+        return Err("a name consists of letters, digits and underscores, and does not start with FORGE_".into());
+    }
+    let value = match source.map(|source| source.strip_prefix('@')) {
+        None => std::env::var(name).map_err(|_| format!("set the environment variable {name}, or use {name}=@FILE"))?,
+        Some(None) => return Err(format!("other users can see a value on the command line; use {name}=@FILE")),
+        Some(Some(path)) => {
+            crate::runner::hide(path.as_ref());
+            let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+            text.trim_end_matches(['\r', '\n']).to_owned()
+        }
+    };
+    if !(VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || value.contains('\0') {
+        return Err("the value must be text of between 8 bytes and 64 KiB".into());
+    }
+    Ok(((project.into(), name.into()), value))
+}

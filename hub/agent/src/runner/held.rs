@@ -1,0 +1,154 @@
+//! What processes hold through descriptors and mappings, which shows neither in their resident size nor in any folder.
+//!
+//! Source: proc_pid_fd(5), proc_pid_fdinfo(5), proc_pid_maps(5), proc_pid_io(5) and proc_net(5).
+
+use super::usage::{ENTRY_BYTES, read_proc};
+use rustix::process::Pid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+use std::{fs, io};
+
+/// What the kernel keeps for a thread, and for a descriptor or a mapping.
+const THREAD_BYTES: u64 = 32 << 10;
+const OBJECT_BYTES: u64 = 512;
+/// The default capacities, which are charged because the contents cannot be seen.
+const PIPE_BYTES: u64 = 64 << 10;
+const SOCKET_BYTES: u64 = 256 << 10;
+/// Where deleted files count as memory, or are libraries that have been upgraded.
+const NOT_SCRATCH: [&str; 3] = ["/dev/shm/", "/usr/lib", "/lib"];
+/// A few files that cannot be measured are normal: runtimes unpack libraries, load them and delete them.
+const UNMEASURED_MAX: usize = 16;
+
+/// Memory that is not part of any process's resident size.
+#[derive(Clone, Copy, Default)]
+pub struct HeldMemory {
+    pub kernel_bytes: u64,
+    pub shared_bytes: u64,
+}
+
+/// The findings of one scan. Objects are listed by their inode numbers, so that each counts once.
+#[derive(Default)]
+pub struct Held {
+    object_bytes: u64,
+    pipes: BTreeSet<u64>,
+    sockets: BTreeMap<u64, u64>,
+    /// Anonymous shared memory, which stays allocated when its pages are unmapped.
+    shared: BTreeMap<u64, u64>,
+    /// Deleted files, with their sizes if those can be seen.
+    deleted: BTreeMap<u64, Option<u64>>,
+    /// Whether there are descriptors out of sight: on their way through a socket, or in a process that hides them.
+    is_incomplete: bool,
+    /// What the processes and their reaped children have written to disk.
+    written_bytes: u64,
+}
+
+impl Held {
+    /// Inspects processes. Deleted files count if they are on the file system of the working directory and not `inputs`.
+    pub fn scan(processes: impl Iterator<Item = Pid>, inputs: &BTreeSet<u64>) -> Held {
+        let (mut held, mut network) = (Held::default(), None);
+        for pid in processes {
+            let threads = Vec::from_iter(
+                fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten().flatten(),
+            );
+            held.object_bytes += THREAD_BYTES * threads.len() as u64;
+            // A thread that has exited shows nothing.
+            let is_alive =
+                |thread: &Path| read_proc(thread.join("statm")).is_some_and(|sizes| !sizes.starts_with("0 "));
+            let Some(thread) = threads.iter().map(fs::DirEntry::path).find(|thread| is_alive(thread)) else { continue };
+            if held.add(&thread).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+                && is_alive(&thread)
+            {
+                (held.is_incomplete, held.written_bytes) = (true, u64::MAX);
+            }
+            let counters = read_proc(thread.join("../../io")).unwrap_or_default();
+            let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+            held.written_bytes = held.written_bytes.saturating_add(written.unwrap_or(0));
+            network = Some(thread.join("net"));
+        }
+        // These tables are slow to read, and a few connections cannot hold much.
+        if let Some(network) = network.filter(|_| held.sockets.len() > 8) {
+            let tables =
+                String::from_iter(["tcp", "tcp6"].into_iter().filter_map(|name| read_proc(network.join(name))));
+            for (inode, queued) in tables.lines().filter_map(connection) {
+                held.sockets.entry(inode).and_modify(|bytes| *bytes = ENTRY_BYTES + queued);
+            }
+        }
+        held.deleted.retain(|inode, _| !inputs.contains(inode));
+        held
+    }
+
+    fn add(&mut self, thread: &Path) -> io::Result<()> {
+        let device = fs::metadata(".")?.dev();
+        for entry in fs::read_dir(thread.join("fd"))?.flatten() {
+            self.object_bytes += OBJECT_BYTES;
+            let Ok(file) = fs::metadata(entry.path()) else { continue };
+            if file.file_type().is_fifo() {
+                self.pipes.insert(file.ino());
+            } else if file.file_type().is_socket() {
+                self.sockets.insert(file.ino(), SOCKET_BYTES);
+                let details = read_proc(thread.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+                self.is_incomplete |=
+                    details.lines().any(|line| line.strip_prefix("scm_fds: ").is_some_and(|count| count != "0"));
+            } else if file.nlink() == 0 && file.dev() == device {
+                self.deleted.insert(file.ino(), Some(file.blocks() * 512));
+            }
+        }
+        for line in String::from_utf8_lossy(&fs::read(thread.join("maps"))?).lines() {
+            self.object_bytes += OBJECT_BYTES;
+            match line.strip_suffix(" (deleted)").and_then(mapping) {
+                Some((inode, end, "/dev/zero")) => {
+                    _ = self.shared.insert(inode, end.max(self.shared.get(&inode).copied().unwrap_or(0)))
+                }
+                Some((inode, _, path)) if !NOT_SCRATCH.iter().any(|prefix| path.starts_with(prefix)) => {
+                    _ = self.deleted.entry(inode).or_default()
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub fn memory(&self) -> HeldMemory {
+        let buffers = PIPE_BYTES * self.pipes.len() as u64 + self.sockets.values().sum::<u64>();
+        HeldMemory {
+            kernel_bytes: self.object_bytes + buffers,
+            shared_bytes: self.shared.values().copied().fold(0, u64::saturating_add),
+        }
+    }
+
+    /// Returns a task's disk usage, given that of its folders, and how much the free space has shrunk since it started.
+    ///
+    /// Files that cannot be measured are bounded both by that and by what the task has written.
+    pub fn disk_bytes(&self, visible_bytes: u64, lost_bytes: impl FnOnce() -> u64) -> u64 {
+        let measured = self
+            .deleted
+            .values()
+            .map(|bytes| ENTRY_BYTES + bytes.unwrap_or(0))
+            .fold(visible_bytes, u64::saturating_add);
+        match self.deleted.values().filter(|bytes| bytes.is_none()).count() {
+            0 if !self.is_incomplete => measured,
+            ..=UNMEASURED_MAX => measured.max(lost_bytes().min(self.written_bytes)),
+            // Children that are never waited for can write without being counted.
+            _ => measured.max(lost_bytes()),
+        }
+    }
+}
+
+fn hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+/// Parses a line of `maps` into the inode number, the end of the mapping within its file, and the start of the path.
+fn mapping(line: &str) -> Option<(u64, u64, &str)> {
+    let [range, _, offset, _, inode, path, ..] = Vec::from_iter(line.split_whitespace())[..] else { return None };
+    let (start, end) = range.split_once('-')?;
+    Some((inode.parse().ok()?, hex(offset)?.saturating_add(hex(end)? - hex(start)?), path))
+}
+
+/// Parses a line of `net/tcp` into the inode number and the bytes in both queues.
+fn connection(line: &str) -> Option<(u64, u64)> {
+    let fields = Vec::from_iter(line.split_whitespace());
+    let (sending, receiving) = fields.get(4)?.split_once(':')?;
+    Some((fields.get(9)?.parse().ok()?, hex(sending)? + hex(receiving)?))
+}

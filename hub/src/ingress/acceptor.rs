@@ -1,0 +1,40 @@
+//! Accepts connections with TLS and, on a node that serves plain HTTP, also without.
+//!
+//! Browsers and `curl` can then use a local node without a certificate, while our clients still authenticate it.
+
+use super::RestTls;
+use super::connections::{Connections, Stream};
+use axum_server::accept::Accept;
+use axum_server::tls_rustls::RustlsAcceptor;
+use futures::future::BoxFuture;
+use std::io;
+use tokio::net::TcpStream;
+use tokio_util::either::Either;
+
+/// The first byte of a TLS connection. No HTTP method starts with it.
+const HANDSHAKE: u8 = 0x16;
+
+#[derive(Clone)]
+pub struct Acceptor {
+    pub connections: Connections,
+    pub tls: Option<RestTls>,
+    pub is_plain: bool,
+}
+
+impl<S: Send + 'static> Accept<TcpStream, S> for Acceptor {
+    type Stream = Either<Stream, <RustlsAcceptor as Accept<Stream, ()>>::Stream>;
+    type Service = <Connections as Accept<TcpStream, S>>::Service;
+    type Future = BoxFuture<'static, io::Result<(Self::Stream, Self::Service)>>;
+
+    fn accept(&self, tcp: TcpStream, service: S) -> Self::Future {
+        let (accepted, tls, is_plain) = (self.connections.accept(tcp, service), self.tls.clone(), self.is_plain);
+        Box::pin(async move {
+            let (mut stream, service) = accepted.await?;
+            if is_plain && stream.peek().await? != HANDSHAKE {
+                return Ok((Either::Left(stream), service));
+            }
+            let (stream, _) = RustlsAcceptor::new(tls.ok_or(io::ErrorKind::Unsupported)?.0).accept(stream, ()).await?;
+            Ok((Either::Right(stream), service))
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! Keeps the values of a job's environment variables out of the log, and from everyone but its submitter.
+
+use crate::budget::Meter;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiError;
+use crate::ingress::work;
+use crate::storage::blobs::{Owner, View};
+use forge_adapters::command::variables::{self, HIDDEN, Variables};
+use forge_adapters::encoding;
+use forge_api::{Code, Problem};
+use forge_event::{Digest, JobId, JobSubmitted};
+use forge_projections::adapter::Fault;
+use forge_projections::jobs::Job;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use tokio::runtime::Handle;
+
+/// The part of a spec that is of interest here.
+#[derive(Default, Deserialize)]
+struct Environment {
+    env: BTreeMap<String, String>,
+    env_values: Option<Digest>,
+}
+
+impl Environment {
+    fn of(fact: &JobSubmitted) -> Environment {
+        let spec = forge_adapters::has_tasks(&fact.kind).then_some(&fact.spec);
+        spec.and_then(|spec| serde_json::from_slice(spec).ok()).unwrap_or_default()
+    }
+}
+
+/// Moves the values of a validated submission into a private blob.
+///
+/// # Errors
+/// 422 if a value was copied from someone else's job, or any error from the blob store.
+pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), ApiError> {
+    let Environment { env, .. } = Environment::of(fact);
+    if env.is_empty() {
+        return Ok(());
+    }
+    if let Some((name, _)) = env.iter().find(|(_, value)| *value == HIDDEN) {
+        let detail = format!("the value of `{name}` is known only to the API key that submitted the original job");
+        let problem = Problem::new(Code::InvalidRequest, detail);
+        return Err(problem.with_fix("use that key, or submit a new job with your own value").into());
+    }
+    let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
+    spec["env"] = env.keys().map(|name| (name.as_str(), HIDDEN)).collect();
+    let (key, contents) = (request.key, encoding::encode(&Variables { salt: request.salt(), env }));
+    let upload = move |view: View<'_>| view.upload(key, None, &mut [Ok(contents.clone())].into_iter());
+    spec["env_values"] = json!(with_view(request, fact, upload).await?);
+    let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version).expect("it has checked the spec");
+    let checked = adapter.check_spec(&spec, None).expect("hiding its values leaves a spec valid");
+    (fact.spec, fact.inputs) = (checked.spec, checked.inputs);
+    Ok(())
+}
+
+/// Returns a job's variables with their values, if it has any, the request is its submitter's, and it still exists.
+///
+/// # Errors
+/// Any error from the blob store.
+pub async fn reveal(request: &ApiRequest, id: JobId, job: &Job) -> Result<Option<Value>, ApiError> {
+    let (Environment { env, env_values }, project) = (Environment::of(&job.submitted), job.project());
+    let is_held = |digest| request.hub().read(|world| world.tenants.blobs().is_held_by(project, &digest, id));
+    if job.by.key != Some(request.key) || !env_values.is_some_and(is_held) {
+        return Ok(None);
+    }
+    let read = move |mut view: View<'_>| {
+        let mut env = env.clone();
+        view.owner = Owner::TasksOf(project, id);
+        variables::reveal(&mut env, env_values, &view).map(|()| Some(json!(env)))
+    };
+    with_view(request, &job.submitted, read).await
+}
+
+async fn with_view<T: Send + 'static>(
+    request: &ApiRequest,
+    &JobSubmitted { project, .. }: &JobSubmitted,
+    call: impl Fn(View<'_>) -> Result<T, Fault> + Send + Sync + 'static,
+) -> Result<T, ApiError> {
+    let (store, runtime) = (request.rest.blobs.clone(), Handle::current());
+    let work = move |meter: &Meter| call(View::new(&store, runtime.clone(), meter.stop(), project, None));
+    Ok(work::run(request, Some(project), work)
+        .await?
+        .map_err(|fault| super::dependencies::failure("/spec/env", fault))?)
+}

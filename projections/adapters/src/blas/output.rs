@@ -1,0 +1,32 @@
+//! The final check of a product.
+//!
+//! A full check of a tile reads its panels, so checking every tile of a large product would take a pass over the
+//! operands for each row and column of tiles. Instead, the hub checks the assembled output.
+
+use super::freivalds::{self, Findings};
+use super::grid::Grid;
+use super::payload::Tile;
+use super::view::MatrixView;
+use alloc::vec;
+use forge_event::Runs;
+use forge_projections::adapter::{Blobs, Fault};
+
+/// Maximum number of rows of tiles that one check names. Finding one agent's error recalls all of its tiles.
+const SUSPECT_BANDS_MAX: usize = 16;
+
+/// Checks the array that the tiles of `grid` form.
+///
+/// # Errors
+/// `wrong-output`, with the tiles of some bands that have a wrong row, or if a blob cannot be read.
+pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findings, Fault> {
+    let [matrices, rows, cols] = grid.product.shape().map(|end| 0..end);
+    let mut is_wrong = vec![false; grid.band_lengths().count()];
+    let mut mark = |matrix, row| is_wrong[grid.band_of(matrix, row) as usize] = true;
+    let findings = freivalds::product(&grid.product, &Tile { matrices, rows, cols }, output, blobs, &mut mark)?;
+    // In a symmetric output, an error also shows in an earlier band than its own, so the last ones are named.
+    let skipped = is_wrong.iter().filter(|is_wrong| **is_wrong).count().saturating_sub(SUSPECT_BANDS_MAX);
+    let bands = grid.band_lengths().scan(0, |end, length| Some(core::mem::replace(end, *end + length as u32)..*end));
+    let wrong = bands.zip(is_wrong).filter(|(_, is_wrong)| *is_wrong).skip(skipped);
+    let suspects = Runs::ascending(wrong.flat_map(|(tiles, _)| tiles));
+    if suspects.is_empty() { Ok(findings) } else { Err(Fault::wrong_output(suspects)) }
+}

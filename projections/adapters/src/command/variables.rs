@@ -1,0 +1,33 @@
+//! The values of a job's environment variables, which are kept out of the log.
+//!
+//! In a recorded spec, each value of `env` is [`HIDDEN`], and `env_values` names a private blob with the real ones.
+
+use crate::encoding;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use forge_event::Digest;
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_projections::adapter::{Blobs, Fault};
+use serde::{Deserialize, Serialize};
+
+pub const HIDDEN: &str = "<hidden>";
+
+/// The contents of the blob.
+#[derive(Serialize, Deserialize)]
+pub struct Variables {
+    /// Keeps those who see the blob's digest from testing guesses against it.
+    pub salt: Digest,
+    pub env: BTreeMap<String, String>,
+}
+
+/// Puts the real values into `env`, if they are in a blob.
+///
+/// # Errors
+/// Any error from `blobs`, or `bad-payload`.
+pub fn reveal(env: &mut BTreeMap<String, String>, values: Option<Digest>, blobs: &dyn Blobs) -> Result<(), Fault> {
+    let Some(digest) = values else { return Ok(()) };
+    let stored: Option<Variables> = encoding::decode(&blobs.whole(&digest, INLINE_BYTES_MAX as u64)?);
+    let stored = stored.filter(|stored| stored.env.keys().eq(env.keys()));
+    *env = stored.ok_or_else(|| Fault::new("bad-payload", "`env_values` does not match `env`"))?.env;
+    Ok(())
+}

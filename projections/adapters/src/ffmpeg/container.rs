@@ -1,0 +1,66 @@
+//! Checks that a file from an agent is a complete video of the right format and size, from its container alone.
+
+use super::codec::Container;
+use super::source_size::{HEAD_BYTES, MATROSKA, boxes, matroska_frame};
+use super::stages::BlobRef;
+use alloc::vec;
+use core::ops::Range;
+use forge_projections::adapter::{Blobs, Fault};
+
+const MATROSKA_SEGMENT: [u8; 4] = [0x18, 0x53, 0x80, 0x67];
+/// Subtitle styles and other tracks' headers can come before the video's.
+const MATROSKA_HEAD_BYTES: u64 = 64 * HEAD_BYTES;
+
+/// Returns whether a file has a video track with frames of this width and height. In MP4 and MOV, which count their
+/// frames, it also needs `frame_count` of them.
+///
+/// # Errors
+/// If the blob cannot be read.
+pub fn holds_video(
+    file: BlobRef,
+    container: Container,
+    size: (u32, u32),
+    frame_count: u64,
+    blobs: &dyn Blobs,
+) -> Result<bool, Fault> {
+    if container.is_matroska() {
+        let mut head = vec![0; file.bytes.min(MATROSKA_HEAD_BYTES) as usize];
+        blobs.read(&file.digest, 0, &mut head)?;
+        let end = element_end(&head, 0, MATROSKA).and_then(|start| element_end(&head, start, MATROSKA_SEGMENT));
+        return Ok(end == Some(file.bytes) && head.windows(8).any(|bytes| matroska_frame(bytes) == Some(size)));
+    }
+    // A box that is missing has an empty body.
+    let find = |range: Range<u64>, path: &str| {
+        path.split('/').try_fold(range, |range, name| {
+            let found = boxes(&file.digest, range, blobs)?.into_iter().find(|(found, _)| found == name.as_bytes());
+            Ok::<_, Fault>(found.map_or(0..0, |(_, body)| body))
+        })
+    };
+    let word = |body: Range<u64>, offset: u64| {
+        let mut bytes = [0; 4];
+        if body.start + offset + 4 <= body.end {
+            blobs.read(&file.digest, body.start + offset, &mut bytes)?;
+        }
+        Ok::<_, Fault>(u32::from_be_bytes(bytes))
+    };
+    if find(0..file.bytes, "ftyp")?.is_empty() || find(0..file.bytes, "mdat")?.is_empty() {
+        return Ok(false);
+    }
+    for (_, track) in boxes(&file.digest, find(0..file.bytes, "moov")?, blobs)? {
+        // Source: ISO/IEC 14496-12, `VisualSampleEntry` and `SampleSizeBox`.
+        let tables = find(track, "mdia/minf/stbl")?;
+        let (sides, count) = (word(find(tables.clone(), "stsd")?, 40)?, word(find(tables, "stsz")?, 8)?);
+        if (sides >> 16, sides & 0xffff) == size && u64::from(count) >= frame_count {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns where the element at `start` ends, if it has this ID. Source: RFC 8794, section 4.
+fn element_end(head: &[u8], start: u64, id: [u8; 4]) -> Option<u64> {
+    let rest = head.get(usize::try_from(start).ok()?..)?.strip_prefix(&id)?;
+    let width = 8 - rest.first()?.checked_ilog2()?;
+    let marked = rest.get(..width as usize)?.iter().fold(0, |size, byte| size << 8 | u64::from(*byte));
+    Some(start + 4 + u64::from(width) + (marked ^ 1 << (7 * width)))
+}

@@ -1,0 +1,77 @@
+//! Bitrate targets and caps that hold for a whole video, although its segments are encoded independently.
+
+use super::outline::Outline;
+use super::spec::Args;
+use alloc::vec::Vec;
+
+/// The first pass encodes each segment at these constant rate factors, in percent of the codec's highest.
+pub const TRIAL_CRF_PERCENTS: [u64; 3] = [100, 55, 15];
+/// Encoders count in kbit/s.
+pub const BITRATE_MIN: u32 = 2_000;
+pub const BITRATE_MAX: u32 = 2_000_000_000;
+
+/// The size of a segment at each of [`TRIAL_CRF_PERCENTS`], in bytes.
+pub type TrialSizes = [u64; 3];
+
+/// Divides `budget` bytes among the segments so that all have about the same quality, and none exceeds its cap.
+///
+/// Sizes are interpolated linearly between the trials, and extrapolated in proportion beyond them. So a still scene gets
+/// no more than it can use, and what a capped segment cannot take goes to the others.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::ffmpeg::rate_control::allocate;
+///
+/// let (still, busy) = ([10, 10, 10], [20, 500, 5000]);
+/// assert_eq!(allocate(2000, &[(still, u64::MAX), (busy, u64::MAX), (busy, 600)]), [10, 1390, 600]);
+/// ```
+pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
+    /// The number of quality levels from one trial to the next.
+    const STEP: u64 = 1 << 32;
+    let size_at = |level: u64, ([low, middle, high], cap): (TrialSizes, u64)| {
+        let high = high.max(middle).max(low);
+        let (sizes, piece) = ([0, low, middle.max(low), high, high.saturating_mul(1000)], (level / STEP) as usize);
+        let part = u128::from(sizes[piece + 1] - sizes[piece]) * u128::from(level % STEP) / u128::from(STEP);
+        (sizes[piece] + part as u64).min(cap)
+    };
+    let sizes_at = |level| segments.iter().map(move |segment| size_at(level, *segment));
+    let fits = |level| sizes_at(level).fold(0, u64::saturating_add) <= budget;
+    let bits = (0..(4 * STEP).ilog2()).rev().map(|bit| 1 << bit);
+    sizes_at(bits.fold(0, |level, bit| if fits(level | bit) { level | bit } else { level })).collect()
+}
+
+/// The video buffering verifier (VBV) that each segment is encoded for. It is part of the codec's headers, so it is the
+/// same for all.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Buffer {
+    /// Bits per second.
+    pub rate: u32,
+    pub bits: u32,
+    pub initial_bits: u32,
+}
+
+impl Buffer {
+    /// Returns a buffer that keeps the joined video within `maxrate` and `bufsize`, if those are set.
+    ///
+    /// A segment can spend the bits that it starts with, although the one before it may have left none. So the rate is
+    /// lowered by enough to repay them within the segment, and the buffer by enough to hold them.
+    pub fn of(args: &Args, outline: &Outline) -> Option<Buffer> {
+        let (rate, bits) = (args.maxrate?, args.bufsize?);
+        let Some(shortest_us) = outline.segment_us.iter().rev().skip(1).min().map(|us| u128::from(*us)) else {
+            return Some(Buffer { rate, bits, initial_bits: bits / 4 * 3 });
+        };
+        let initial_bits = u128::from(bits / 3).min(u128::from(rate / 20) * shortest_us / 1_000_000);
+        let repaid = initial_bits * 1_000_000 / shortest_us;
+        Some(Buffer { rate: rate - repaid as u32, bits: bits - initial_bits as u32, initial_bits: initial_bits as u32 })
+    }
+}
+
+/// Returns the size of so much video at a bitrate.
+pub fn bytes_at(bitrate: u32, duration_us: u64) -> u64 {
+    (u128::from(bitrate) * u128::from(duration_us) / 8_000_000) as u64
+}
+
+/// Returns the bitrate of so much video of this size, within the limits of the encoders.
+pub fn bitrate_of(bytes: u64, duration_us: u64) -> u32 {
+    (u128::from(bytes) * 8_000_000 / u128::from(duration_us)).clamp(BITRATE_MIN.into(), BITRATE_MAX.into()) as u32
+}

@@ -1,0 +1,78 @@
+//! Tracing a failure to the results that may have caused it.
+//!
+//! A wrong result that no spot check has sampled can make a later plan, shard or final check fail. So before the job
+//! fails, the unconfirmed results that the failed work has read are checked. A wrong one is then recalled as usual, at
+//! no charge to the client. If all of them hold, the work fails again, and so does the job.
+
+use super::outsiders::has_outsider;
+use super::spot_checks::{self, RECHECKS_MAX};
+use crate::jobs::JobState;
+use crate::rules::decide::Decider;
+use crate::verification::{Candidate, SignedResult};
+use crate::world::World;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
+pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
+    let world = &*d.world;
+    let Some(job) = world.jobs.open(id).filter(|job| job.is_verifiable && job.hold.is_some()) else { return false };
+    let (end, named) = match failure {
+        Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
+        // No result is to blame for the state of the blob store.
+        _ if job.submitted.verify == Some(Verify::None) || failure.code().starts_with("blob-") => return false,
+        Failure::Effect(EffectId::Plan { .. } | EffectId::Reduce { .. }, EffectFailure::Reported(_)) => {
+            (ShardIndex::MAX, None)
+        }
+        Failure::Permanent { shard, .. } | Failure::Attempts { shard, .. } => {
+            (job.stage_of(*shard).map_or(0, |stage| stage.shards.first), None)
+        }
+        _ => return false,
+    };
+    // A verdict in this very batch has withdrawn something that the effect read.
+    if matches!(failure, Failure::Effect(..)) && (!job.is_complete() || job.state == JobState::Verifying) {
+        return true;
+    }
+    let checks = world.verification.spot_checks();
+    let chosen = world.batch.chosen.iter().map(|chosen| chosen.result.lease).filter(|lease| lease.job == id);
+    let under_way: BTreeSet<ShardIndex> =
+        checks.of_job(id).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard)).collect();
+    let mut confirmable = Confirmable::default();
+    let suspects = checks.unconfirmed(id).take_while(|result| result.lease.shard < end).filter(|result| match named {
+        Some(named) => named.contains(result.lease.shard),
+        None => !world.agents[result.agent].anchor && confirmable.contains(world, result),
+    });
+    let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len()).max(1);
+    let shards = Runs::ascending(
+        suspects.map(|result| result.lease.shard).filter(|shard| !under_way.contains(shard)).take(room),
+    );
+    if shards.is_empty() {
+        return !matches!(failure, Failure::Effect(..)) && under_way.first().is_some_and(|shard| *shard < end);
+    }
+    d.emit(ResultsDoubted { job: id, shards });
+    true
+}
+
+pub fn doubted(world: &mut World, e: &ResultsDoubted) {
+    let checks = world.verification.spot_checks_mut();
+    let doubted = Vec::from_iter(e.shards.iter().filter_map(|shard| checks.take_unconfirmed(e.job, shard)));
+    spot_checks::forget(world, e.job, &e.shards);
+    let mut confirmable = Confirmable::default();
+    for candidate in doubted {
+        let is_required = confirmable.contains(world, &candidate.result);
+        world.batch.chosen.push_back(Candidate { is_required, ..candidate });
+    }
+    world.batch.because(world.jobs[e.job].updated);
+    spot_checks::try_finish_stage(world, e.job);
+}
+
+/// Remembers for which agents one job has an outsider, because the search may visit every agent.
+#[derive(Default)]
+struct Confirmable(BTreeMap<AgentId, bool>);
+
+impl Confirmable {
+    fn contains(&mut self, world: &World, &SignedResult { agent, lease, .. }: &SignedResult) -> bool {
+        *self.0.entry(agent).or_insert_with(|| has_outsider(world, (lease.job, lease.shard), agent))
+    }
+}

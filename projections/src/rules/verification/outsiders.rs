@@ -1,0 +1,115 @@
+//! Who can confirm a result. An *outsider* to an agent is an anchor, or an agent of another provider.
+//!
+//! An agent must not be able to leave a job without outsiders, so nothing here depends on what that agent claims to
+//! have, or on the moment that it picks for its delivery.
+
+use crate::demand::Demand;
+use crate::jobs::Job;
+use crate::rules::decide::Decider;
+use crate::rules::scheduling::retry::failed_by;
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
+const ABSENCE_MAX: DurationMs = DurationMs(300_000);
+
+pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    witness != agent && (world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider)
+}
+
+/// Returns what an agent needs to reproduce the result of a shard of an open job.
+pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, Demand> {
+    let job = &world.jobs[id];
+    let mut demand = world.scheduler.work(id).expect("the job is open and admitted").demand(job, shard);
+    if !job.builds.is_empty() {
+        demand.to_mut().required.software.extend_from_slice(&job.builds);
+    }
+    demand
+}
+
+/// Returns the agents that a job can count on for a demand, oldest first. An absent one comes with the end of the wait
+/// for it.
+pub fn available<'w>(
+    world: &'w World,
+    job: JobId,
+    demand: &'w Demand,
+) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
+    world.agents.iter().filter_map(move |(id, agent)| {
+        let absent_since = match (agent.session, &agent.drain) {
+            (Some(_), drain) => drain.as_ref().map(|drain| drain.at),
+            (None, _) => Some(world.cluster.time_of(agent.lost.filter(|lost| lost.index.0 > job.0)?.since)),
+        };
+        let until = absent_since.map(|since| since.after(ABSENCE_MAX));
+        let is_able = world.verification.trust()[id].lease_limit() > 0 && world.scheduler.workers().meets(id, demand);
+        (is_able && until.is_none_or(|until| world.at < until)).then_some((id, until))
+    })
+}
+
+/// Returns whether an outsider could confirm an agent's result for a shard.
+pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
+    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
+}
+
+/// Returns whether an agent's result for a shard has to be confirmed by an outsider before its job moves on.
+pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
+    let job = &world.jobs[id];
+    job.is_critical()
+        || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
+}
+
+pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w String> {
+    world.agents[agent].builds_for(&job.submitted.requirements).collect()
+}
+
+/// Returns the sets of builds that a job may be pinned to: those on which a dispute could be settled, or else those on
+/// which a result could be confirmed, or else that of the oldest provider, so that a newcomer cannot take over.
+pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> Vec<Vec<&'d String>> {
+    let (world, job) = (&*d.world, &d.world.jobs[id]);
+    let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
+    for (agent, until) in available(world, id, demand) {
+        let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
+        providers.insert(world.agents[agent].provider);
+        *has_anchor |= world.agents[agent].anchor;
+        until.into_iter().for_each(|until| d.wake_at(until));
+    }
+    let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
+        let needed = if *has_anchor { 1 + usize::from(job.is_critical()) } else { 3 };
+        let can_settle = providers.len() >= needed || job.submitted.verify == Some(Verify::None);
+        (!can_settle).then(|| (providers.len() < 2).then(|| (!has_anchor, providers.first().copied())))
+    };
+    let best = owners.values().map(rank).min();
+    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best).map(|(builds, _)| builds).collect()
+}
+
+/// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
+///
+/// The provider of the agent that asks for more is not counted until another has failed the shard too. Otherwise it could
+/// leave too few others to overrule it.
+pub fn confirmable_capacity(
+    world: &World,
+    (id, shard): (JobId, ShardIndex),
+    reporter: AgentId,
+    resource: impl Fn(Resources) -> u64,
+) -> u64 {
+    let (mut of_anchors, mut by_provider) = (0, BTreeMap::new());
+    for (agent, _) in available(world, id, &demand_of_check(world, id, shard)) {
+        let capacity = resource(world.scheduler.workers()[agent].capacity);
+        let most = by_provider.entry(world.agents[agent].provider).or_default();
+        *most = capacity.max(*most);
+        if world.agents[agent].anchor && !world.jobs[id].is_critical() {
+            of_anchors = capacity.max(of_anchors);
+        }
+    }
+    let is_believed = world.agents[reporter].anchor
+        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
+    if !is_believed && by_provider.len() > 1 {
+        by_provider.remove(&world.agents[reporter].provider);
+    }
+    let mut capacities = Vec::from_iter(by_provider.into_values());
+    capacities.sort_unstable();
+    capacities.into_iter().rev().take(2).min().unwrap_or(0).max(of_anchors)
+}

@@ -1,0 +1,264 @@
+//! One agent as the scheduler sees it: its reservations, its window of prefetched shards, and its rank.
+
+use super::core_time::CoreTime;
+use super::leases::Released;
+use crate::demand::{Demand, Sharing};
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The smallest window per slot, so that the next shard is always at hand.
+const LEASES_PER_SLOT: u32 = 2;
+/// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
+/// network. It shrinks above the second, because a long queue at one agent only delays its shards.
+const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
+/// The same for an agent that is limited by the hub, where its results queue up regardless.
+const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
+/// The smallest window of such an agent. It amortises the hub's cost per packet, batch and signature.
+const HUB_BOUND_WINDOW_MIN: u32 = 16;
+/// A window holds at least this much work per slot if that is measured tasks. Their results wait for an upload, during
+/// which the agent needs more to do, and tasks can share an upload only if the agent has them at the same time.
+const TASK_WINDOW_MS: u64 = 200;
+/// Links are ranked by the time that a download of this size takes.
+const RANKED_BYTES: u64 = 32 << 10;
+/// Caps a sample of the slowdown, so that an outage does not dominate the mean.
+const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
+/// The slowdown from which an agent counts as slow.
+const SLOW_PERCENT: u32 = 200;
+
+/// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
+pub(super) type Rank = (u8, u32, AgentId);
+
+/// The scheduler's record of an enrolled agent.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Worker {
+    /// The number of leases that the agent holds.
+    pub leases: u32,
+    /// The number of prefetched shards that it may hold while none of its cores are reserved.
+    pub window: u32,
+    /// What it declared in its current or last session.
+    pub capacity: Resources,
+    /// The sum of the reservations of its leases.
+    pub reserved: Resources,
+    pub link: AgentLink,
+    pub load_permille: u16,
+    /// Moving share of its attempts that succeeded.
+    pub reliability_permille: u16,
+    /// Moving mean of its run times as a percentage of those of its class, or 0 while unknown.
+    pub slowdown_percent: u32,
+    pub accepted_count: u64,
+    pub failed_count: u64,
+    /// When it has said that it will shut down.
+    pub leaves_at: Option<Timestamp>,
+    pub(super) core_time: CoreTime,
+    /// The last event that ended a lease or started a session, which is the cause of the next assignment.
+    pub freed_by: EventIndex,
+    /// The oldest and the newest job of which it has had a lease.
+    pub(super) jobs: Option<(JobId, JobId)>,
+    /// The job of its last result or running task, whose software and shared inputs it has ready.
+    pub(crate) last_job: Option<JobId>,
+    pub(super) provider: ProviderId,
+    /// The class of its last session, or `None` before the first.
+    pub(super) class: Option<u32>,
+    pub(super) is_connected: bool,
+    pub(super) is_draining: bool,
+    /// The number of its leases that reserve nothing.
+    pub(super) prefetched: u32,
+    /// The number of its leases that are for tasks.
+    pub(super) task_leases: u32,
+    /// The cap that its trust level imposes on the other leases. Tasks are never checked, so they could not lift it.
+    pub(super) lease_limit: u32,
+    /// Whether it is quarantined or removed, and therefore gets no tasks.
+    pub(super) is_suspect: bool,
+    /// Whether its owner allows any project's commands.
+    pub(super) offers_commands: bool,
+    /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
+    pub(super) turnaround_16ms: u32,
+    /// Its key in `Workers::ready`, while it has room.
+    pub(super) ready: Option<(u32, Rank)>,
+}
+
+impl Worker {
+    /// Returns the number of short, small shards that the agent can be given now.
+    pub fn free_leases(&self) -> u32 {
+        self.prefetch_room(self.free().cores).min(self.lease_room(self.takes_tasks()))
+    }
+
+    pub(super) fn takes_tasks(&self) -> bool {
+        self.offers_commands && !self.is_suspect
+    }
+
+    /// Returns how many more leases its trust level allows, for tasks or for other shards.
+    pub(crate) fn lease_room(&self, is_for_tasks: bool) -> u32 {
+        match is_for_tasks {
+            true if self.takes_tasks() => u32::MAX,
+            true => 0,
+            false => self.lease_limit.saturating_sub(self.leases - self.task_leases),
+        }
+    }
+
+    /// Returns how many more shards may be prefetched if `running` of them can run at a time.
+    fn prefetch_room(&self, running: u32) -> u32 {
+        let Some(slots) = self.slots().filter(|_| !self.is_draining) else { return 0 };
+        let window = (self.window * running).div_ceil(slots);
+        window.saturating_sub(self.prefetched)
+    }
+
+    /// Returns the resources that are not reserved.
+    pub(super) fn free(&self) -> Resources {
+        self.capacity.minus(self.reserved)
+    }
+
+    /// Returns what a shard would reserve on this agent. A short shard reserves nothing if every slot could run one.
+    pub(crate) fn reservation_for(&self, demand: &Demand) -> Resources {
+        let needed = demand.resources();
+        match demand.sharing {
+            Sharing::Prefetched if self.capacity.covers(needed.times(self.capacity.cores.into())) => Resources::NONE,
+            Sharing::Prefetched | Sharing::Reserved => needed,
+            Sharing::Exclusive => Resources { cores: needed.cores.max(self.capacity.cores), ..needed },
+        }
+    }
+
+    /// Returns the number of shards with this demand that the agent can be given now.
+    pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
+        let room = match self.reservation_for(demand) {
+            Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
+            _ if self.free_leases() == 0 => 0,
+            each => self.free().count_of(each),
+        };
+        room.min(self.lease_room(demand.consent.is_some()))
+    }
+
+    /// Returns whether a shard could start without waiting for one that has a reservation.
+    pub(crate) fn has_free_resources_for(&self, demand: &Demand) -> bool {
+        self.free().covers(demand.resources())
+    }
+
+    /// Returns whether a shard could start without waiting for any other.
+    pub(crate) fn is_idle_for(&self, demand: &Demand) -> bool {
+        self.prefetched < self.free().count_of(demand.resources())
+    }
+
+    /// Returns the share of the agent that a shard takes up, in slots.
+    pub(crate) fn slots_blocked_by(&self, demand: &Demand) -> u32 {
+        self.capacity.cores.div_ceil(self.capacity.count_of(demand.resources()).max(1))
+    }
+
+    /// Returns the size to which its window can grow.
+    pub fn window_max(&self) -> u32 {
+        limits::leases_max(self.capacity.cores)
+    }
+
+    /// Returns whether it is connected and takes much longer than the rest of its class.
+    pub fn is_slow(&self) -> bool {
+        self.is_connected && self.has_been_slow()
+    }
+
+    pub(crate) fn has_been_slow(&self) -> bool {
+        self.slowdown_percent >= SLOW_PERCENT
+    }
+
+    /// Returns its slots, or `None` while it is disconnected.
+    pub(super) fn slots(&self) -> Option<u32> {
+        self.is_connected.then_some(self.capacity.cores)
+    }
+
+    pub(super) fn assumed_slowdown_percent(&self) -> u64 {
+        if self.slowdown_percent == 0 { 100 } else { self.slowdown_percent.into() }
+    }
+
+    pub(super) fn rank(&self) -> Option<Rank> {
+        self.ready.map(|(_, rank)| rank)
+    }
+
+    pub(super) fn window_min(&self) -> u32 {
+        (self.capacity.cores * LEASES_PER_SLOT).max(1)
+    }
+
+    pub(super) fn compute_rank(&self, id: AgentId) -> Rank {
+        let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
+        let unreliability = u32::from(1000 - self.reliability_permille) / 16;
+        let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
+        let penalty = unreliability * 64 + transfer_ms.min(10_000) as u32 + u32::from(self.load_permille / 100);
+        (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
+    }
+
+    pub(super) fn drop_idle_time(&mut self, at: Timestamp) {
+        if self.task_leases == 0 {
+            self.core_time = CoreTime::empty(at);
+        }
+    }
+
+    /// Adds leases that reserve `each`.
+    pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources, are_tasks: bool) {
+        self.jobs = Some(self.jobs.map_or((job, job), |(oldest, newest)| (oldest.min(job), newest.max(job))));
+        self.leases += count as u32;
+        self.task_leases += if are_tasks { count as u32 } else { 0 };
+        self.prefetched += if each == Resources::NONE { count as u32 } else { 0 };
+        self.reserved = self.reserved.plus(each.times(count));
+    }
+
+    /// Lets `count` prefetched leases reserve `each` from now on.
+    pub(super) fn reserve(&mut self, count: u64, each: Resources) {
+        self.prefetched -= count as u32;
+        self.reserved = self.reserved.plus(each.times(count));
+    }
+
+    pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
+        let Released { count, prefetched_count, reserved, are_tasks, .. } = *released;
+        self.leases -= count as u32;
+        self.task_leases -= if are_tasks { count as u32 } else { 0 };
+        self.prefetched -= prefetched_count as u32;
+        self.reserved = self.reserved.minus(reserved);
+        self.freed_by = freed_by;
+    }
+
+    /// Records accepted results, and adapts the window. Call it before their leases are freed.
+    ///
+    /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
+    /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be short.
+    pub(super) fn record_success(
+        &mut self,
+        count: u64,
+        turnaround_ms: u64,
+        accepted_in_batch: u64,
+        task_time: Option<DurationMs>,
+    ) {
+        let sample = turnaround_ms.saturating_mul(16).min(u64::from(u32::MAX / 2)) as u32;
+        self.turnaround_16ms = match self.turnaround_16ms {
+            0 => sample.max(1),
+            mean => (mean - mean / 8 + sample / 8).max(1),
+        };
+        let ((short_ms, long_ms), window_min) = match accepted_in_batch * 2 > u64::from(self.window) {
+            true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
+            false => (TURNAROUND_TARGET_MS, self.window_min()),
+        };
+        // What is in transit keeps no core busy.
+        let delay_ms = self.link.delay_ms();
+        let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
+        let (short_ms, long_ms) = (short_ms + transit_ms, long_ms + 2 * transit_ms);
+        let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cores) * ms / time.0.max(1));
+        let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
+        let window_min = wanted.min(self.window_max().into()) as u32;
+        if delay_ms > 0 && self.window < window_min {
+            // Doubling would take several round trips.
+            self.window = window_min;
+        } else if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
+            self.window *= 2;
+        } else if self.turnaround_16ms > long_ms * 16 && self.window > window_min {
+            self.window = (self.window * 3 / 4).max(window_min);
+        }
+        self.accepted_count += count;
+        self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
+    }
+
+    pub(super) fn record_failure(&mut self, count: u64) {
+        self.failed_count += count;
+        self.reliability_permille -= self.reliability_permille / 8;
+    }
+
+    pub(super) fn record_slowdown(&mut self, percent: u32) {
+        let sample = percent.clamp(1, SLOWDOWN_PERCENT_MAX);
+        self.slowdown_percent =
+            if self.slowdown_percent == 0 { sample } else { (self.slowdown_percent * 3 + sample) / 4 };
+    }
+}

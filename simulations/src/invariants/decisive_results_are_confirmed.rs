@@ -1,0 +1,90 @@
+//! While an anchor is at hand, no job moves on from a stage's only shard on the word of one provider.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::*;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub struct DecisiveResultsAreConfirmed {
+    /// Each agent's provider, or `None` for an anchor.
+    providers: BTreeMap<AgentId, Option<ProviderId>>,
+    /// The anchors that take work, with the events that started their sessions.
+    anchors: BTreeMap<AgentId, EventIndex>,
+    /// For each verified job that any agent can run, the shards that are alone in their stages.
+    jobs: BTreeMap<JobId, BTreeMap<ShardIndex, Decisive>>,
+}
+
+#[derive(Default)]
+struct Decisive {
+    stage: u16,
+    author: Option<AgentId>,
+    results: BTreeMap<AgentId, Digest>,
+}
+
+impl Invariant for DecisiveResultsAreConfirmed {
+    fn name(&self) -> &'static str {
+        "decisive_results_are_confirmed"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        batch.batch.events().try_for_each(|(index, event)| self.event(index, event))
+    }
+}
+
+impl DecisiveResultsAreConfirmed {
+    fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
+        match (event, event.job().and_then(|job| self.jobs.get_mut(&job))) {
+            (Event::AgentEnrolled(e), _) => {
+                _ = self.providers.insert(AgentId::from_event(index), Some(e.provider).filter(|_| !e.anchor))
+            }
+            (Event::AgentJoined(e), _) if self.providers[&e.agent].is_none() => _ = self.anchors.insert(e.agent, index),
+            (Event::AgentLost(AgentLost { agent, .. }) | Event::AgentDrained(AgentDrained { agent, .. }), _) => {
+                _ = self.anchors.remove(agent)
+            }
+            (Event::NodeLost(_) | Event::NodeRemoved(_), _) => self.anchors.clear(),
+            (Event::JobSubmitted(e), _)
+                if e.requirements == Requirements::default()
+                    && e.verify != Some(Verify::None)
+                    && !forge_adapters::has_tasks(&e.kind) =>
+            {
+                self.jobs.insert(JobId::from_event(index), BTreeMap::new());
+            }
+            (Event::StagePlanned(e), Some(shards)) => {
+                shards.extend(
+                    (e.shards.count() == 1)
+                        .then(|| (e.shards.first, Decisive { stage: e.stage, ..Decisive::default() })),
+                );
+                return self.check(e.job);
+            }
+            (Event::StagesCompared(StagesCompared { changed: Some(changed), .. }), Some(shards)) => {
+                shards.retain(|_, shard| shard.stage <= *changed)
+            }
+            (Event::ResultReceived(e), Some(shards)) => {
+                let digests = e.results.iter().flat_map(|run| std::iter::repeat_n(run.digest, run.count as usize));
+                for (shard, digest) in e.shards.iter().zip(digests) {
+                    shards.entry(shard).and_modify(|shard| _ = shard.results.insert(e.agent, digest));
+                }
+            }
+            (Event::ResultAccepted(e), Some(shards)) if e.class == Class::Structural => {
+                e.shards
+                    .iter()
+                    .for_each(|shard| _ = shards.entry(shard).and_modify(|shard| shard.author = Some(e.agent)));
+            }
+            (Event::JobReduced(e), Some(_)) => return self.check(e.job),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check(&self, job: JobId) -> Result<(), String> {
+        let has_anchor = self.anchors.values().any(|joined| joined.0 < job.0);
+        self.jobs[&job].iter().filter(|_| has_anchor).try_for_each(|(shard, Decisive { author, results, .. })| {
+            let Some(author) = author.filter(|author| self.providers[author].is_some()) else { return Ok(()) };
+            let is_confirmed = results
+                .iter()
+                .any(|(agent, digest)| *digest == results[&author] && self.providers[agent] != self.providers[&author]);
+            ensure(is_confirmed, || format!("{job} moved on from shard {shard} on the word of {author}"))
+        })
+    }
+}
