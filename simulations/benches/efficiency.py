@@ -1,12 +1,14 @@
 """Compares the CPU time of a job with that of the tool that a user would run on one machine instead.
 
-    FORGE=target/dist/forge python efficiency.py [european] [gemm] [pca] [video]
+    FORGE=target/dist/forge python efficiency.py [--no-anchor] [european] [gemm] [pca] [video]
 
 Requires Linux, NumPy, netCDF4 and ffmpeg. Both sides include reading the inputs and writing the outputs, and every
 result is compared with the tool's. Prints one JSON line per workload:
 
     total_ratio  (hub + agent) / tool, the overhead of distributing the job
     hub_ratio    hub / tool; no number of agents makes the job more than 1 / hub_ratio times faster than the tool
+
+The agent is an anchor. With `--no-anchor`, new agents of two providers share the job and check each other.
 """
 
 import os
@@ -101,10 +103,11 @@ def video():
     return "ffmpeg input=@in.mp4 video.codec=libx264 video.args.preset=veryfast container=mp4", tool, check
 
 
+names = set(sys.argv[1:]) - {"--no-anchor"}
 for workload in (european, gemm, pca, video):
-    if sys.argv[1:] and workload.__name__ not in sys.argv[1:]:
+    if names and workload.__name__ not in names:
         continue
-    with cluster() as processes:
+    with cluster(has_anchor="--no-anchor" not in sys.argv) as processes:
         spec, tool, check = workload()
         expected, tool_s = timed(tool)
         before = [cpu_seconds(pid) for pid in processes]
@@ -114,6 +117,7 @@ for workload in (european, gemm, pca, video):
         assert check(result, expected), result
         # Include the cleanup after the job.
         time.sleep(0.5)
-        hub_s, agent_s = (cpu_seconds(pid) - start for pid, start in zip(processes, before))
+        hub_s, *agents_s = (cpu_seconds(pid) - start for pid, start in zip(processes, before))
+        agent_s = sum(agents_s)
     figures = dict(tool_s=tool_s, hub_s=hub_s, agent_s=agent_s, total_ratio=(hub_s + agent_s) / tool_s, hub_ratio=hub_s / tool_s)
     print(json.dumps({"workload": workload.__name__} | {name: round(value, 3) for name, value in figures.items()}), flush=True)

@@ -1,4 +1,4 @@
-"""One node and one agent as separate processes in a temporary directory, for the benchmarks in Python."""
+"""One node and its agents as separate processes in a temporary directory, for the benchmarks in Python."""
 
 import contextlib
 import os
@@ -29,17 +29,24 @@ def running(*arguments):
 
 
 @contextlib.contextmanager
-def cluster():
-    """Changes to a new directory, and yields the process IDs of the node and of an anchor agent with two slots."""
+def agent(name, *invitation):
+    """Yields the process ID of an agent with two slots and a provider of its own."""
+    provider = forge("provider", "create", name, "-o", "id")
+    forge("agent", "enrol", forge("agents", "invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
+    forge("project", "allow", "demo", provider)
+    with running("agent", "run", "--data", name, "--slots", "2", "--allow-commands", "demo") as pid:
+        yield pid
+
+
+@contextlib.contextmanager
+def cluster(has_anchor=True):
+    """Changes to a new directory, and yields the process IDs of the node and of an anchor, or of two other agents."""
     with tempfile.TemporaryDirectory(prefix="forge-bench-") as directory, contextlib.chdir(directory):
         os.environ["FORGE_CONFIG_DIR"] = os.path.abspath("config")
-        with running("dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", "hub") as hub:
-            provider = forge("provider", "create", "bench", "-o", "id")
-            token = forge("agents", "invite", "--provider", provider, "--anchor", "-o", "id")
-            forge("agent", "enrol", token, "--data", "agent")
-            forge("project", "allow", "demo", provider)
-            with running("agent", "run", "--data", "agent", "--slots", "2", "--allow-commands", "demo") as agent:
-                yield hub, agent
+        hub = running("dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", "hub")
+        agents = [agent("agent", "--anchor")] if has_anchor else [agent("first"), agent("second")]
+        with contextlib.ExitStack() as stack:
+            yield tuple(map(stack.enter_context, [hub, *agents]))
 
 
 def children(pid):
