@@ -41,8 +41,8 @@ class CallOptions(TaskOptions, total=False):
     Attributes
     ----------
     packages : sequence of str, or False
-        Requirements such as ``"numpy>=2"``, which agents install with uv, or False to use their interpreter as it is.
-        The default is False for `local`, and otherwise your versions of the packages that the function uses.
+        Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
+        to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
     batch_size : int
         The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
         outcome. By default, it is the number of items divided by 4,096.
@@ -73,7 +73,7 @@ class Caller:
         self._batch_size: int | None = self._options.pop("batch_size", None)
         self._logs = self._options.pop("logs", None) is not False
         packages = self._options.pop("packages", None)
-        self._pin = pins_packages if packages is None else packages is True
+        self._pin = pins_packages if packages is None else packages is not False
         self._packages = None if packages in (None, True, False) else _options._list(packages)
         _options.convert(self._options)
 
@@ -115,7 +115,7 @@ class Caller:
         return self._submit(name, packer, function, items, is_single)
 
     def _spec(self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes]) -> dict[str, Any]:
-        environment = _environment.capture(packer.imported, pin=self._pin)
+        environment = _environment.capture(packer.imported, pin=self._pin, requirements=self._packages or ())
         spec = {
             "python": _environment.python_version(),
             "name": name,
@@ -125,7 +125,7 @@ class Caller:
             "objects": [_blobs.upload(self._transport, parts, "argument") for parts in packer.objects.values()],
         }
         if self._packages is not None or environment.packages:
-            spec["packages"] = self._packages or environment.packages
+            spec["packages"] = environment.packages
         return spec
 
     def _submit(

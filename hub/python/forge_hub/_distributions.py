@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import os
 import re
 import sys
 from importlib import metadata
 from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
 
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
 # Which of these requirements apply is for the agent's uv to decide.
 _CONDITIONAL = re.compile(r";.*(extra|platform|os_name)")
+_EXTRA = re.compile(r""";.*extra *== *['"]([^'"]+)""")
+#: Extras that include tools for a package's own developers.
+_DEVELOPMENT = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lint|maint|test|typ")
 
 
 def is_installed(path: str) -> bool:
@@ -24,11 +30,18 @@ def _normalize(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
+def name_of(requirement: str) -> str:
+    """Return the normalized name in a requirement such as ``Foo_Bar[fast]>=2``."""
+    name = _NAME.match(requirement.strip())
+    return _normalize(name.group()) if name else ""
+
+
 class Distribution:
     """An installed distribution. Its metadata is read on demand, and once."""
 
     def __init__(self, path: Path) -> None:
         self._found = metadata.Distribution.at(path)
+        self._folder = path.name
         self.name = _normalize(path.stem.partition("-")[0])
 
     @functools.cached_property
@@ -42,8 +55,28 @@ class Distribution:
     @functools.cached_property
     def dependencies(self) -> list[str]:
         """The names of the distributions that it needs on every platform."""
-        names = (_NAME.match(text) for text in self._found.requires or () if not _CONDITIONAL.search(text))
-        return [_normalize(name.group()) for name in names if name]
+        return [name_of(text) for text in self._found.requires or () if not _CONDITIONAL.search(text)]
+
+    @functools.cached_property
+    def optional_dependencies(self) -> list[str]:
+        """The names of the distributions that its extras add for its users."""
+        extras = ((text, _EXTRA.search(text)) for text in self._found.requires or ())
+        return [name_of(text) for text, extra in extras if extra and not _DEVELOPMENT.match(extra[1])]
+
+    @functools.cached_property
+    def project(self) -> Path | None:
+        """The folder of its source, if it is an editable install."""
+        with contextlib.suppress(KeyError, TypeError, ValueError):
+            origin = json.loads(self._found.read_text("direct_url.json") or "")
+            if origin["dir_info"]["editable"]:
+                return Path(url2pathname(urlsplit(origin["url"]).path)).resolve()
+        return None
+
+    @functools.cached_property
+    def metadata_files(self) -> dict[str, bytes]:
+        """What `importlib.metadata` needs in order to find it next to its modules, by relative path."""
+        texts = {name: self._found.read_text(name) for name in ("METADATA", "entry_points.txt", "top_level.txt")}
+        return {f"{self._folder}/{name}": text.encode() for name, text in texts.items() if text}
 
     @functools.cached_property
     def pin(self) -> str | None:

@@ -17,13 +17,14 @@ import sys
 import time
 import types
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import cloudpickle
 
-from ._distributions import Distribution, installed, is_installed
+from ._distributions import Distribution, installed, is_installed, name_of
 from .errors import ForgeWarning, InvalidRequestError
 
 #: Limits for all local modules of a call together.
@@ -88,7 +89,7 @@ class Environment:
     """Sorted requirements such as `numpy==2.1.0`. If there are none, omit `packages` from the spec."""
 
 
-def capture(imported: Iterable[str], *, pin: bool) -> Environment:
+def capture(imported: Iterable[str], *, pin: bool, requirements: Sequence[str] = ()) -> Environment:
     """Return what the modules in `imported` need, with local files as they are on disk now.
 
     Parameters
@@ -96,20 +97,31 @@ def capture(imported: Iterable[str], *, pin: bool) -> Environment:
     imported : iterable of str
         Module names, from a `RecordingPickler`. Those that cannot be found are skipped, as optional imports are.
     pin : bool
-        Whether to include installed packages. Otherwise they are left to the agent or to the caller's own list.
+        Whether to include installed packages. Otherwise they are left to the agent.
+    requirements : sequence of str
+        Further packages. Each replaces the pin of its name, and leaves its dependencies to the agent's resolver.
 
     Raises
     ------
     InvalidRequestError
         If the local modules exceed `FILES_MAX` or `BYTES_MAX`, or cannot be read.
     """
-    search = _Search(pin)
+    search = _Search(pin, set(map(name_of, requirements)))
     try:
         search.run(imported)
     except OSError as error:
         raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
-    pins = sorted(found.pin for found in search.distributions if found.pin)
+    pins = sorted([*requirements, *(found.pin for found in search.distributions if found.pin)])
     return Environment(dict(sorted({**search.files, **_cloudpickle_files()}.items())), pins)
+
+
+def fix_for_missing(module: str) -> str:
+    """Return how to get a top-level module to a worker that could not import it."""
+    if pins := [found.pin for found in installed().by_module.get(module, ()) if found.pin]:
+        return f"add `packages={pins}`"
+    if _locations(module):
+        return f"add `import {module}` to the function, so that the module is sent with it"
+    return f"add the package that provides `{module}` to `packages=`"
 
 
 def python_version() -> str:
@@ -120,10 +132,12 @@ def python_version() -> str:
 class _Search:
     """Follows the imports of local modules, and the dependencies of distributions."""
 
-    def __init__(self, pin: bool) -> None:
+    def __init__(self, pin: bool, chosen: set[str]) -> None:
         self.files: dict[str, bytes] = {}
         self.distributions: set[Distribution] = set()
         self._pin = pin
+        #: The distributions whose versions the caller has chosen.
+        self._chosen = chosen
         self._pending: list[str] = []
         self._bytes = 0
 
@@ -147,21 +161,34 @@ class _Search:
             self._ship(name, location)
             self._pending.extend(_OWN_IMPORTS)
         elif is_installed(location) and (providers := installed().by_module.get(name)):
+            providers = [provider for provider in providers if provider.name not in self._chosen]
             for provider in providers:
                 self._require(provider)
+                if name not in _OWN_IMPORTS:
+                    self._require_loaded_extras(provider)
             if not all(provider.pin for provider in providers):
                 self._ship(name, location)
         else:
             for path, file in self._ship(name, location):
                 if path.endswith(".py") and "/tests/" not in path:
                     self._pending.extend(file.imports)
+            for found in installed().by_name.values():
+                if found.project and Path(location).resolve().is_relative_to(found.project):
+                    self.files |= found.metadata_files
+
+    def _require_loaded_extras(self, distribution: Distribution) -> None:
+        """Add the optional dependencies that this process has imported. All installed ones could take gigabytes."""
+        for found in filter(None, map(installed().by_name.get, distribution.optional_dependencies)):
+            if found.pin and any(module in sys.modules for module in found.modules):
+                self._require(found)
 
     def _require(self, distribution: Distribution) -> None:
-        if distribution in self.distributions or distribution.name == "forge-hub":
+        if distribution in self.distributions or distribution.name in ("forge-hub", *self._chosen):
             return
         self.distributions.add(distribution)
         if not distribution.pin:
             self._pending.extend(distribution.modules)
+            self.files |= distribution.metadata_files
         for dependency in filter(None, map(installed().by_name.get, distribution.dependencies)):
             self._require(dependency)
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from importlib.resources import files
 from typing import Any, TypeVar, cast
 
-from . import _pickling
+from . import _environment, _pickling
 from ._output import Output
 from ._progress import Watch
 from ._tasks import TaskJob
@@ -33,6 +33,8 @@ _RECORD = struct.Struct("<BQ")
 _WITHOUT_VALUE, _CANCELLED = 2, 3
 _RETURNED, _RAISED = 0, 1
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
+#: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
+_MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 #: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
 _REMEDIES = json.loads(files("forge_hub").joinpath("_remedies.json").read_bytes())
@@ -259,6 +261,7 @@ class PythonJob(TaskJob[T]):
         error = self._call_error(item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
         error.type_name, error.message, error.traceback = type_name, message, traceback
         error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
+        error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
         with contextlib.suppress(Exception):
             # A remote `SystemExit` or `KeyboardInterrupt` must not end this process.
             if pickled is not None and isinstance(original := _pickling.load(pickled), Exception):

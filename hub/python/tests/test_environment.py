@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import io
+import json
 import os
 import subprocess
 import sys
@@ -118,7 +119,8 @@ def test_distribution_from_a_path_is_shipped_instead_of_pinned(project: Path) ->
     install(project, "private", "0.1", "built", **{"direct_url.json": "{}"})
     install(project, "built", "3.0", **{"direct_url.json": "{}", "INSTALLER": "conda\n"})
     environment = capture(["private_module"], pin=True)
-    assert (own(environment), environment.packages) == (["private_module.py"], ["built==3.0"])
+    assert own(environment) == ["private-0.1.dist-info/METADATA", "private_module.py"]
+    assert environment.packages == ["built==3.0"]
 
 
 def test_arguments_and_ufuncs_pin_their_packages() -> None:
@@ -142,3 +144,33 @@ def test_large_files_are_reported(project: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(_environment, "BYTES_MAX", 1000)
     with pytest.raises(InvalidRequestError, match="with `heavy`"):
         capture(["heavy"], pin=False)
+
+
+def test_editable_package_finds_its_version_on_a_worker(project: Path, tmp_path: Path) -> None:
+    origin = json.dumps({"url": project.as_uri(), "dir_info": {"editable": True}})
+    install(project, "tides", "1.2", **{"direct_url.json": origin})
+    write(project, {"sea/__init__.py": "from importlib.metadata import version\nprint(version('tides'))"})
+    write(tmp_path / "worker", {path: text.decode() for path, text in capture(["sea"], pin=True).files.items()})
+    assert subprocess.check_output([sys.executable, "-S", "-c", "import sea"], cwd=tmp_path / "worker") == b"1.2\n"
+
+
+def test_optional_dependencies_are_pinned_once_they_are_loaded(project: Path) -> None:
+    install(project, "frames", "1", "stats; extra == 'fast'", "plots; extra == 'plot'", 'checks; extra == "test"')
+    for name in ("stats", "plots", "checks"):
+        install(project, name, "2")
+    for name in ("stats_module", "checks_module"):
+        importlib.import_module(name)
+    assert capture(["frames_module"], pin=True).packages == ["frames==1", "stats==2"]
+    assert _environment.fix_for_missing("plots_module") == "add `packages=['plots==2']`"
+
+
+def test_requirements_add_to_the_pins_or_override_them(project: Path) -> None:
+    install(project, "data_frames", "1", "arrays")
+    install(project, "arrays", "2")
+    for requirement, others in {
+        "plots": ["arrays==2", "data-frames==1"],
+        "arrays>=3": ["data-frames==1"],
+        "Data.Frames[fast]>1": [],
+    }.items():
+        found = capture(["data_frames_module"], pin=True, requirements=[requirement])
+        assert found.packages == sorted([requirement, *others])

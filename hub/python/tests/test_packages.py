@@ -97,3 +97,9 @@ def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path
     with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's packages.*unbuilt.*wheels"):
         offline.map(abs, range(10), packages=["unbuilt"])
     assert not (index / "escaped").exists()
+
+
+def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> None:
+    with pytest.raises(ModuleNotFoundError) as raised:
+        offline.map(lambda name: __import__(name), ["_pytest"], packages=["greeting==1.0"])
+    assert f"packages=['pytest=={pytest.__version__}']" in str(raised.value.__cause__)
