@@ -1,4 +1,4 @@
-//! Replaces secrets in a stream with asterisks, wherever its writes are cut.
+//! Replaces secrets in a stream with asterisks, even if they span several writes.
 
 const ASTERISK_COUNT: usize = 3;
 

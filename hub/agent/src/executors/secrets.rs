@@ -27,7 +27,7 @@ impl Secrets {
     /// which tasks then cannot read. `PROJECT` is one of `projects`, and can be left out if there is only one.
     ///
     /// # Errors
-    /// A message that names the secret, and never has its value.
+    /// A message that names the secret, but never includes its value.
     pub fn read(given: &[String], projects: &[String]) -> Result<Secrets, String> {
         if given.len() > WORDS_MAX {
             return Err(format!("an agent can provide at most {WORDS_MAX} secrets"));

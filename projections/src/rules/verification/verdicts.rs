@@ -159,7 +159,7 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     }
 }
 
-/// Gives up on a check that no further agent can carry out.
+/// Abandons a check that no further agent can carry out.
 ///
 /// In a dispute an anchor is believed, and in a required check a majority of providers. Failing that, no one is.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {

@@ -25,7 +25,7 @@ use std::ops::Range;
 pub const SEGMENT: &str = "segment";
 /// How much earlier the second attempt at a segment starts decoding.
 const PREROLL_US: i64 = 30_000_000;
-/// A second pass is repeated with a corrected target, at most this often, while it misses by more than a twenty-fifth.
+/// A second pass is repeated with a corrected target, at most this often, while it misses by more than 4%.
 const CORRECTIONS_MAX: u32 = 3;
 const TOLERANCE_DIVISOR: u64 = 25;
 
