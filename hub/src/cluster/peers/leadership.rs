@@ -24,9 +24,11 @@ impl Peers {
     pub async fn hand_over(&self) {
         let (log, own) = (self.hub.log(), self.hub.node());
         let handover = async {
+            let mut unreachable = Vec::new();
             loop {
                 let status = log.status();
-                let members = self.eligible(&status);
+                let mut members = self.eligible(&status);
+                members.retain(|node| !unreachable.contains(node));
                 let is_running = |node| members.contains(&node) && !self.statuses.is_stopped(node);
                 let Some(next) = voters::handover_target(&status, is_running) else { return };
                 if status.role.leads().is_some() {
@@ -40,6 +42,10 @@ impl Peers {
                     if voters.len() > 2 || !voters.contains(&own) {
                         return;
                     }
+                }
+                // The successor may have stopped without telling this node, which gets no heartbeats once it has stepped down.
+                if request(&self.transport, next, PeerRequest::NodeInfo).await.is_err() {
+                    unreachable.push(next);
                 }
                 tokio::time::sleep(LEADER_RETRY_DELAY).await;
             }
