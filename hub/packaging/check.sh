@@ -20,7 +20,7 @@ cd "$scratch"
 echo "== wheel"
 "$python" -m venv empty
 began=$SECONDS
-empty/bin/pip install --quiet "$files"/*.whl
+empty/bin/pip install --quiet "$files"/*_"$(uname -m)".whl
 empty/bin/python -c 'import forge_hub'
 empty/bin/pip install --quiet matplotlib
 installed=$SECONDS
@@ -29,12 +29,41 @@ empty/bin/python first_result.py
 test -s first_result.png
 echo "ok first result: $(wc -l < first_result.py) lines, $((SECONDS - began)) s, of which $((installed - began)) s in pip"
 test -f empty/lib/python*/site-packages/forge_hub/py.typed
+test -f empty/lib/python*/site-packages/snakemake_executor_plugin_forge/__init__.py
 test -s empty/lib/python*/site-packages/forge_hub-*.dist-info/licenses/THIRD-PARTY-NOTICES
 
 echo "== tarball"
-tar --extract --file "$files"/*.tar.gz
+tar --extract --file "$files"/*-"$(uname -m)".tar.gz
 cmp forge-hub-*/forge empty/bin/forge
 env forge-hub-*/forge --version
+
+echo "== other platforms"
+skip=$here/../../tests/support/skip
+conda() { micromamba create --quiet --yes --channel conda-forge --prefix "$scratch/$1" "${@:2}"; }
+if command -v micromamba >/dev/null && [ "$(uname -m)" = x86_64 ]; then
+    conda glibc sysroot_linux-64=2.17
+    old=$scratch/glibc/x86_64-conda-linux-gnu/sysroot/lib64
+    empty/bin/python "$here/other_agent.py" "$old/ld-linux-x86-64.so.2" --library-path "$old" empty/bin/forge
+else
+    "$skip" "glibc 2.17 requires micromamba and x86-64"
+fi
+if compgen -G "$files/*-aarch64.tar.gz" >/dev/null && command -v qemu-aarch64-static >/dev/null; then
+    mkdir arm && tar --extract --file "$files"/*-aarch64.tar.gz --directory arm --strip-components 1
+    empty/bin/python "$here/other_agent.py" qemu-aarch64-static -L /usr/aarch64-linux-gnu arm/forge
+else
+    "$skip" "ARM requires release.sh --arch aarch64, and qemu-user-static"
+fi
+if command -v micromamba >/dev/null && command -v wine >/dev/null; then
+    conda windows --platform win-64 "python=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
+    empty/bin/pip install --quiet --platform win_amd64 --only-binary :all: --target windows/Lib/site-packages "$files"/*-any.whl
+    # Wine 8 lacks this library of Windows 10, which the blake3 wheel needs (rust-lang/rust#128066).
+    echo 'char SystemFunction036(void *, unsigned);
+        __declspec(dllexport) int ProcessPrng(void *to, unsigned size) { return SystemFunction036(to, size); }' > prng.c
+    "$python" -m ziglang cc -target x86_64-windows-gnu -shared prng.c -ladvapi32 -o windows/bcryptprimitives.dll
+    WINEPREFIX=$scratch/wine WINEDEBUG=-all empty/bin/python "$here/other_client.py" wine "$scratch/windows/python.exe"
+else
+    "$skip" "Windows requires micromamba and Wine"
+fi
 
 echo "== Kubernetes manifest"
 "$python" - "$here/kubernetes.yaml" > pod-arguments <<'PYTHON'
@@ -47,7 +76,7 @@ PYTHON
 echo "== Debian package"
 isolated=(unshare --mount --pid --fork --kill-child --mount-proc)
 if compgen -G "$files/*.deb" >/dev/null && "${isolated[@]}" true 2>/dev/null; then
-    "${isolated[@]}" "$here/check-debian.sh" "$files"/*.deb pod-arguments
+    "${isolated[@]}" "$here/check-debian.sh" "$files"/*_"$(dpkg --print-architecture)".deb pod-arguments
 else
     "$here/../../tests/support/skip" "this requires the package, root and mount namespaces"
 fi

@@ -1,4 +1,4 @@
-"""Prints the licences of the crates that are linked into `forge`. Run it anywhere in the workspace."""
+"""Prints the licences of the crates that are linked into `forge`, for the target that is its argument."""
 
 import json
 import os
@@ -14,8 +14,7 @@ LICENCE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice|unlicense)(?!.*
 
 def linked_crates() -> list[dict[str, Any]]:
     command = ["cargo", "metadata", "--locked", "--format-version=1", "--filter-platform"]
-    host = subprocess.check_output(["rustc", "--print", "host-tuple"], text=True).strip()
-    metadata = json.loads(subprocess.check_output([*command, host]))
+    metadata = json.loads(subprocess.check_output([*command, sys.argv[1]]))
     dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
     pending = [crate["id"] for crate in metadata["packages"] if crate["name"] == "forge-cli"]
     linked = set(pending)

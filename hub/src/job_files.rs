@@ -1,28 +1,30 @@
-//! The output files of a job that has succeeded, under the paths by which later jobs refer to them.
+//! The output files of a job that has finished, under the paths by which later jobs refer to them.
 
 use crate::handle::Hub;
-use forge_adapters::command::{TaskList, TaskResult};
+use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
 use forge_event::JobId;
-use forge_projections::RowOutcome;
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry};
 use forge_projections::jobs::{Job, JobResult, JobState};
+use forge_projections::{RowOutcome, TaskRow};
 use serde_json::Value;
 use std::io;
 
+/// Size of the parts in which values are copied.
+const PART_BYTES: u64 = 256 << 10;
 /// Memory per byte of a result document that is parsed.
 const DOCUMENT_FACTOR: u64 = 8;
 const DOCUMENT: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with a smaller result document" };
 
-/// A job that has succeeded, whether or not it has retired. All methods block.
-pub struct SucceededJob {
+/// A job that has finished, whether or not it has retired. All methods block.
+pub struct FinishedJob {
     id: JobId,
     pub job: Job,
     inputs: Vec<InputFile>,
 }
 
-fn unreadable(id: JobId, error: &io::Error) -> Fault {
+pub(crate) fn unreadable(id: JobId, error: &io::Error) -> Fault {
     tracing::error!(job = %id, %error, "failed to read a finished job");
     Fault::new("job-unreadable", format!("this node failed to read the outputs of {id} from its disk"))
 }
@@ -39,15 +41,33 @@ pub fn document(result: &JobResult, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault>
     blobs.whole(&result.digest, result.bytes)
 }
 
-impl SucceededJob {
-    /// Returns `None` if the job does not exist or has not succeeded.
+/// Returns a task's value in parts. The first task of a batch has the values of all.
+fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item = Result<Vec<u8>, Fault>> + 'b> {
+    let result = match &row.outcome {
+        RowOutcome::Result(result) if row.task == row.batch.first => TaskResult::decode(result),
+        _ => None,
+    };
+    match result.and_then(|result| result.value) {
+        None => Box::new(std::iter::empty()),
+        Some(TaskValue::Inline(bytes)) => Box::new(std::iter::once(Ok(bytes))),
+        Some(TaskValue::Stored(Slice { digest, offset, bytes })) => {
+            Box::new((0..bytes).step_by(PART_BYTES as usize).map(move |at| {
+                let mut part = vec![0; (bytes - at).min(PART_BYTES) as usize];
+                blobs.read(&digest, offset + at, &mut part).map(|()| part)
+            }))
+        }
+    }
+}
+
+impl FinishedJob {
+    /// Returns `None` if the job does not exist or has not finished.
     ///
     /// # Errors
     /// `job-unreadable`.
-    pub fn read(hub: &Hub, id: JobId) -> Result<Option<SucceededJob>, Fault> {
+    pub fn read(hub: &Hub, id: JobId) -> Result<Option<FinishedJob>, Fault> {
         let found = hub.read_jobs(&[id], |world| {
-            let job = world.jobs.get(id).filter(|job| job.state == JobState::Succeeded)?;
-            Some(SucceededJob { id, job: job.clone(), inputs: InputFile::all_of(job, world) })
+            let job = world.jobs.get(id).filter(|job| job.state.is_final())?;
+            Some(FinishedJob { id, job: job.clone(), inputs: InputFile::all_of(job, world) })
         });
         found.map_err(|error| unreadable(id, &error))
     }
@@ -64,6 +84,9 @@ impl SucceededJob {
     ) -> Result<(), E> {
         let submitted = &self.job.submitted;
         let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
+        if self.job.state != JobState::Succeeded && self.job.succeeded_task_count == 0 {
+            return Ok(());
+        }
         if self.job.tasks.is_some() {
             let tasks = forge_adapters::tasks_of(&self.job);
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
@@ -98,6 +121,9 @@ impl SucceededJob {
             let mut count = 0;
             for row in reader.rows(self.id, 0..u64::MAX, false)? {
                 let row = row?;
+                if !row.has_succeeded {
+                    continue;
+                }
                 count += 1;
                 if let RowOutcome::Result(result) = &row.outcome
                     && let Err(fault) = visit_row(row.task, result)
@@ -107,11 +133,33 @@ impl SucceededJob {
             }
             Ok(Ok(count))
         });
-        match scanned.map_err(|error| unreadable(self.id, &error))?? == tasks.count() {
+        Ok(self.check_complete(scanned.map_err(|error| unreadable(self.id, &error))??)?)
+    }
+
+    /// Copies the records of a Python job's calls into one file, in the order of its items.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `job-unreadable`.
+    pub fn store_values(&self, hub: &Hub, blobs: &dyn Blobs) -> Result<TreeEntry, Fault> {
+        let mut count = 0;
+        let stored = hub.retired().scan(|reader| {
+            let mut parts = reader.rows(self.id, 0..u64::MAX, false)?.flat_map(|row| {
+                count += 1;
+                row.map_or_else(
+                    |error| Box::new([Err(unreadable(self.id, &error))].into_iter()) as _,
+                    |row| value_parts(&row, blobs),
+                )
+            });
+            Ok(blobs.put(&mut parts))
+        });
+        let (digest, bytes) = stored.map_err(|error| unreadable(self.id, &error))??;
+        self.check_complete(count).map(|()| TreeEntry::of_blob(self.id.to_string(), digest, bytes))
+    }
+
+    fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
+        match row_count == self.job.succeeded_task_count {
             true => Ok(()),
-            false => {
-                Err(Fault::new("job-unreadable", format!("job {} was deleted while it was being read", self.id)).into())
-            }
+            false => Err(Fault::new("job-unreadable", format!("job {} was deleted while it was being read", self.id))),
         }
     }
 }

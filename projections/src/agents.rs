@@ -269,13 +269,14 @@ impl Agents {
         let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, .. } = &e.capabilities;
         let lists = [software, kinds, &commands.projects];
         let names = [host, cpu_class, region].into_iter().chain(gpu).chain(lists.into_iter().flatten());
-        let names = names.chain(commands.secrets.iter().flat_map(|(project, name)| [project, name]));
+        let names =
+            names.chain(commands.secrets.iter().chain(&commands.volumes).flat_map(|(project, name)| [project, name]));
         let is_valid = !cpu_class.is_empty()
-            && commands.secrets.len() <= WORDS_MAX
+            && commands.secrets.len().max(commands.volumes.len()) <= WORDS_MAX
             && lists.iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
             && names.map(String::len).max() <= Some(NAME_BYTES_MAX);
         ensure(is_valid, || {
-            let detail = "expected a CPU class, and at most 64 sorted software names, kinds, projects and secrets of up to 255 bytes each";
+            let detail = "expected a CPU class, and at most 64 sorted software names, kinds, projects, secrets and volumes of up to 255 bytes each";
             Rejection::out_of_range("/capabilities", detail)
         })
     }

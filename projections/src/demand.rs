@@ -28,6 +28,17 @@ pub struct ConsentNeeded {
     pub project_name: String,
     pub network: bool,
     pub secrets: Vec<String>,
+    pub volumes: Vec<String>,
+}
+
+impl ConsentNeeded {
+    pub(crate) fn missing_secrets<'a>(&'a self, given: &'a CommandConsent) -> impl Iterator<Item = &'a String> {
+        CommandConsent::missing(&self.secrets, &given.secrets, self.project, &self.project_name)
+    }
+
+    pub(crate) fn missing_volumes<'a>(&'a self, given: &'a CommandConsent) -> impl Iterator<Item = &'a String> {
+        CommandConsent::missing(&self.volumes, &given.volumes, self.project, &self.project_name)
+    }
 }
 
 /// A job's requirements, raised to what the shards of one of its stages need.

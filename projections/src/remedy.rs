@@ -22,11 +22,11 @@ pub enum Remedy {
     RaiseMaxCredits(JobId, Credits),
     Close(JobId),
     AddCredits {
-        project: ProjectId,
+        project: String,
         amount: Credits,
         has_next_stage: bool,
     },
-    RaiseShardQuota(ProjectId, u64),
+    RaiseShardQuota(String, u64),
     /// Make this change to the job's requirements, so that this many more agents meet them.
     Relax(String, u64),
     /// Connect an agent that passes the filter of this name, by offering this kind or these requirements.
@@ -35,9 +35,11 @@ pub enum Remedy {
     ReleaseAgent,
     Undrain(AgentId),
     /// Start an agent that accepts this project's commands.
-    AllowCommands(ProjectId),
+    /// This and the other remedies for consent have the names of the project and the provider.
+    AllowCommands(String),
     /// The same, with access to the network.
-    AllowNetwork(ProjectId),
+    AllowNetwork(String),
     ProvideSecret(String),
-    AllowProvider(ProjectId, Option<ProviderId>),
+    ProvideVolume(String),
+    AllowProvider(String, Option<String>),
 }

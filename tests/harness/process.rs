@@ -103,6 +103,7 @@ async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCod
         [] => CommandConsent::default(),
         ["--allow-commands", project, terms @ ..] => CommandConsent {
             secrets: Vec::new(),
+            volumes: Vec::new(),
             projects: vec![project.to_string()],
             network: terms.contains(&"--allow-network"),
             unconfined: terms.contains(&"--allow-unconfined"),

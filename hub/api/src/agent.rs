@@ -81,6 +81,8 @@ pub struct AllowedCommands {
     pub unconfined: bool,
     /// The secrets that the owner provides, as `PROJECT:NAME`.
     pub secrets: Vec<String>,
+    /// The volumes that the owner offers, as `PROJECT:NAME`, and also as `PROJECT:NAME:rw` if they are writable.
+    pub volumes: Vec<String>,
 }
 
 /// A machine that computes shards.
@@ -89,6 +91,7 @@ pub struct Agent {
     #[schema(example = "a37")]
     pub id: String,
     pub provider: String,
+    pub provider_name: String,
     pub anchor: bool,
     /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
     #[schema(example = "node17")]
@@ -158,8 +161,9 @@ pub struct Agent {
 impl Agent {
     pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
-        let CommandConsent { projects, network, unconfined, secrets } = capabilities.commands.clone();
-        let secrets = secrets.iter().map(|(project, name)| format!("{project}:{name}")).collect();
+        let CommandConsent { projects, network, unconfined, secrets, volumes } = capabilities.commands.clone();
+        let [secrets, volumes] = [secrets, volumes]
+            .map(|offered| offered.iter().map(|(project, name)| format!("{project}:{name}")).collect());
         let (reputation, worker) = (&world.verification.trust()[id], &world.scheduler.workers()[id]);
         let chain = &world.aggregation.chains()[id];
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
@@ -172,6 +176,11 @@ impl Agent {
         Agent {
             id: id.to_string(),
             provider: agent.provider.to_string(),
+            provider_name: world
+                .agents
+                .provider(agent.provider)
+                .map(|provider| provider.name.clone())
+                .unwrap_or_default(),
             anchor: agent.anchor,
             host: capabilities.host.clone(),
             enrolment: agent.enrolment.to_string(),
@@ -190,7 +199,7 @@ impl Agent {
             region: capabilities.region.clone(),
             software: capabilities.software.clone(),
             kinds: capabilities.kinds.clone(),
-            commands: AllowedCommands { projects, network, unconfined, secrets },
+            commands: AllowedCommands { projects, network, unconfined, secrets, volumes },
             capacity: worker.capacity.into(),
             reserved: worker.reserved.into(),
             node: agent.session.map(|s| s.node.to_string()),
@@ -249,9 +258,15 @@ impl Agent {
 
     /// Lists the projects whose commands the agent runs, and on what terms.
     pub fn accepted_commands(&self) -> String {
-        let AllowedCommands { projects, network, unconfined, secrets } = &self.commands;
+        let AllowedCommands { projects, network, unconfined, secrets, volumes } = &self.commands;
         let (has_secrets, secrets) = (!secrets.is_empty(), format!("; secrets {}", secrets.join(", ")));
-        let terms = [(network, "; network allowed"), (unconfined, "; unconfined"), (&has_secrets, &secrets)];
+        let (has_volumes, volumes) = (!volumes.is_empty(), format!("; volumes {}", volumes.join(", ")));
+        let terms = [
+            (network, "; network allowed"),
+            (unconfined, "; unconfined"),
+            (&has_secrets, &secrets),
+            (&has_volumes, &volumes),
+        ];
         let terms: String = terms.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
         if projects.is_empty() { "none".into() } else { projects.join(", ") + &terms }
     }
@@ -340,6 +355,7 @@ pub struct Enrolment {
     pub token: Option<String>,
     pub name: Option<String>,
     pub provider: String,
+    pub provider_name: Option<String>,
     pub anchor: bool,
     #[schema(value_type = schema::EnrolmentState)]
     pub state: EnrolmentState,
@@ -353,12 +369,13 @@ pub struct Enrolment {
 
 impl Enrolment {
     /// Describes a token at time `now`, without its secret.
-    pub fn of(id: EventIndex, enrolment: &EnrolmentRecord, now: Timestamp) -> Enrolment {
+    pub fn of(id: EventIndex, enrolment: &EnrolmentRecord, world: &World, now: Timestamp) -> Enrolment {
         Enrolment {
             id: id.to_string(),
             token: None,
             name: enrolment.name.clone(),
             provider: enrolment.provider.to_string(),
+            provider_name: world.agents.provider(enrolment.provider).map(|provider| provider.name.clone()),
             anchor: enrolment.anchor,
             state: enrolment.state(now),
             uses: enrolment.use_count,

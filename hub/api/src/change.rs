@@ -60,7 +60,8 @@ fn task_fields() -> impl Iterator<Item = Field> {
     let inputs = "The digest of a manifest of input files, in place of the original's. Only for a command.";
     let failed = "Run only the tasks that did not succeed. The new job also has the rows and files of those that did.";
     let own = [optional("inputs", Type::Blob, inputs), optional("failed_only", Type::Boolean, failed)];
-    TaskOptions::fields().into_iter().chain(own)
+    // The job's requirements follow from its software, so that stays.
+    TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(own)
 }
 
 /// Describes a merge patch of an object with these fields.
@@ -106,11 +107,12 @@ pub struct Retry {
     pub is_failed_only: bool,
 }
 
-/// Reads the request to retry a job. Some of its fields are allowed only if the job `has_tasks`.
+/// Reads the request to retry a job. Some of its fields are allowed only if the job has tasks, and so a number that have `succeeded`.
 ///
 /// # Errors
 /// One fault per invalid field of `body`.
-pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Result<Retry, Vec<FieldFault>> {
+pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>) -> Result<Retry, Vec<FieldFault>> {
+    let has_tasks = succeeded.is_some();
     let RetryRequest(mut patch) = Request::read(body)?;
     let mut spec: Map<String, Value> = task_fields().filter_map(|field| patch.remove_entry(field.name)).collect();
     let mut faults = Faults::default();
@@ -133,7 +135,12 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, has_tasks: bool) -> Re
     if has_tasks {
         patch.insert("spec".into(), spec.into());
     }
-    let mut request = Value::Object(request_of(job));
+    let mut job = job.clone();
+    if is_failed_only && succeeded > Some(0) {
+        // The original has all that it has reused.
+        job.after.retain_mut(|after| !std::mem::take(&mut after.is_reused) || after.folder.is_some());
+    }
+    let mut request = Value::Object(request_of(&job));
     // The retry does not belong to the original's trace.
     merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
     merge(&mut request, &Value::Object(patch));
@@ -246,11 +253,11 @@ mod tests {
     fn retry_links_to_the_original_and_keeps_unpatched_fields() {
         let mut job = JobSubmitted { kind: "null".into(), spec: br#"{"shards":3}"#.to_vec(), ..job() };
         job.labels.push((TRACEPARENT.into(), "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into()));
-        let request = retry(&json!({"limits": {"deadline": "1h"}, "labels": {"draft": null}}), JobId(7), &job, false);
+        let request = retry(&json!({"limits": {"deadline": "1h"}, "labels": {"draft": null}}), JobId(7), &job, None);
         let request = request.expect("valid").request;
         assert_eq!(request["labels"], json!({"team": "ocean", "retry-of": "j7"}));
         assert_eq!((&request["limits"]["deadline"], &request["spec"]["shards"]), (&json!("1h"), &json!(3)));
-        assert!(retry(&json!({"spec": {}}), JobId(7), &job, false).is_err());
+        assert!(retry(&json!({"spec": {}}), JobId(7), &job, None).is_err());
     }
 
     #[test]
@@ -260,13 +267,13 @@ mod tests {
         let inputs = Digest::of(b"[]").to_string();
         let body = json!({"failed_only": true, "time_limit": "2h", "retries": 2, "inputs": inputs,
             "requirements": {"mem_bytes_min": 200}});
-        let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, true).expect("valid");
+        let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
         assert!(is_failed_only && request.get("failed_only").is_none(), "{request}");
         assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "retries": 2, "inputs": inputs}));
         let required = &request["requirements"];
         assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));
 
-        let faults = retry(&body, JobId(7), &job, false).expect_err("the job has no tasks");
+        let faults = retry(&body, JobId(7), &job, None).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
         assert_eq!(pointers, ["/time_limit", "/retries", "/inputs", "/failed_only"]);
     }

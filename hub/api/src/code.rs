@@ -124,7 +124,7 @@ codes! {
         "job j1842 was cancelled: wrong seed";
     QuotaExceeded "quota-exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project quota`, or add credits."
-        "the job needs 21.000000 credits; project p3 has 9.750000 available";
+        "the job needs 21.000000 credits; the project has 9.750000 available";
     QuorumAtRisk "quorum-at-risk" 409 no "Quorum at risk"
         "Removing this node would leave the cluster without a majority of healthy voters. Restore or add another node first."
         "without n2, only 1 of 2 voters would be reachable; 2 are required";

@@ -12,12 +12,17 @@ use serde_json::json;
 use utoipa::ToSchema;
 
 request! {
-    /// An earlier job of the same project that has to succeed first.
+    /// An earlier job of the same project that has to finish first.
     pub struct DependencyRequest {
         /// The job's ID. It may be active, or have succeeded at any time.
         job: String = required(formats::id::<JobId>("a job ID", "j1842")),
         /// The folder in which a command finds the job's output files. Defaults to the job's ID; empty for no files.
         folder: Option<String> = optional(folder()),
+        /// Also start if the job fails or is cancelled, with the files of those of its tasks that have succeeded.
+        accepts_failure: Option<bool> = optional(Type::Boolean),
+        /// Run only the tasks whose command, inputs or environment differ from those of this job, and take over its
+        /// results for the others. Only for commands, and for one dependency.
+        reuse: Option<bool> = optional(Type::Boolean),
     }
 }
 
@@ -37,18 +42,29 @@ impl DependencyRequest {
         let folder = self
             .folder
             .or_else(|| adapter.tasks().is_some_and(|tasks| tasks.accepts_files()).then(|| self.job.clone()));
-        Dependency { job: valid(&self.job), folder: folder.filter(|folder| !folder.is_empty()), has_succeeded: false }
+        Dependency {
+            job: valid(&self.job),
+            folder: folder.filter(|folder| !folder.is_empty()),
+            accepts_failure: self.accepts_failure == Some(true),
+            is_met: false,
+            is_reused: self.reuse == Some(true),
+        }
     }
 }
 
 impl From<&Dependency> for DependencyRequest {
     fn from(dependency: &Dependency) -> DependencyRequest {
         let folder = Some(dependency.folder.clone().unwrap_or_default());
-        DependencyRequest { job: dependency.job.to_string(), folder }
+        DependencyRequest {
+            job: dependency.job.to_string(),
+            folder,
+            accepts_failure: dependency.accepts_failure.then_some(true),
+            reuse: dependency.is_reused.then_some(true),
+        }
     }
 }
 
-/// A job that has to succeed before another one starts.
+/// A job that has to finish before another one starts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobDependency {
     #[schema(example = "j1800")]
@@ -56,11 +72,22 @@ pub struct JobDependency {
     /// The folder in which the dependent job finds this one's output files. Null if it gets none.
     #[schema(example = "fits")]
     pub folder: Option<String>,
+    /// Whether the dependent job also starts if this one fails or is cancelled. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub accepts_failure: bool,
+    /// Whether the dependent job takes over the results of tasks that have not changed. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub reuse: bool,
 }
 
 impl From<&Dependency> for JobDependency {
     fn from(dependency: &Dependency) -> JobDependency {
-        JobDependency { job: dependency.job.to_string(), folder: dependency.folder.clone() }
+        JobDependency {
+            job: dependency.job.to_string(),
+            folder: dependency.folder.clone(),
+            accepts_failure: dependency.accepts_failure,
+            reuse: dependency.is_reused,
+        }
     }
 }
 

@@ -135,6 +135,7 @@ fn details(data: EventData) -> Option<String> {
         AgentJoined { node, .. } => format!("Connected to {node}"),
         AgentLost { reason, .. } => format!("Disconnected: {}", reason.name()),
         TasksAdded { count, .. } => format!("{} added", counted(count.into(), "task")),
+        TasksReused { tasks, .. } => format!("{} reused", counted(tasks.count(), "task")),
         TasksCancelRequested { tasks, .. } => format!("Cancellation of {} requested", counted(tasks.count(), "task")),
         TasksCancelled { tasks, .. } => format!("{} cancelled", counted(tasks.count(), "task")),
         AttemptsObserved { attempts, .. } => {

@@ -31,6 +31,9 @@ pub struct Explanation {
     /// Null for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
     pub last_failure: Option<LastFailure>,
+    /// For a job that reuses another, and for its tasks: what was reused, and what has changed. Absent otherwise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reuse: Vec<String>,
     /// For a task, its last few attempts that did not finish it, oldest first. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_attempts: Vec<EarlierAttempt>,
@@ -131,6 +134,7 @@ impl From<source::Explanation> for Explanation {
             suggestions: source.suggestions.into_iter().map(Suggestion::from).collect(),
             cost: source.cost.map(cost),
             last_failure: None,
+            reuse: Vec::new(),
             earlier_attempts: Vec::new(),
         }
     }

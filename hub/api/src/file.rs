@@ -59,7 +59,7 @@ impl InputFile {
         if !job.submitted.inputs.is_empty() {
             find_digests(&serde_json::from_slice(&job.submitted.spec).unwrap_or_default(), "", &mut references);
         }
-        references.retain(|(field, _)| !field.ends_with("env_values"));
+        references.retain(|(field, _)| !field.ends_with("env_values") && !field.contains(".archives."));
         let input = |(field, digest): (String, Digest)| {
             let name = job.input_names.get(job.submitted.inputs.binary_search(&digest).ok()?)?;
             let blob = world.tenants.blobs().get(job.project(), &digest);

@@ -146,6 +146,13 @@ pub struct Job {
     #[schema(example = "j1842")]
     pub id: String,
     pub project: String,
+    /// Absent in the response to a submission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_name: Option<String>,
+    /// The label of the API key that submitted the job. Absent in the response to a submission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "anna")]
+    pub owner: Option<String>,
     pub kind: String,
     pub name: Option<String>,
     #[schema(value_type = schema::JobState)]
@@ -214,6 +221,8 @@ impl Job {
         Job {
             id: id.to_string(),
             project: submitted.project.to_string(),
+            project_name: None,
+            owner: None,
             kind: submitted.kind.clone(),
             name: submitted.name.clone(),
             state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
@@ -248,6 +257,8 @@ impl Job {
         let submitted = Job::at_submission(id, &job.submitted, job.created_at);
         let escrow = world.ledger.balance(Account::JobEscrow(id));
         Job {
+            project_name: Some(world.tenants[job.project()].name.clone()),
+            owner: world.tenants.owner(job.by.key).map(String::from),
             state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
             waiting_for: job.awaited.iter().filter(|_| job.ended.is_none()).map(ToString::to_string).collect(),
@@ -418,6 +429,8 @@ pub struct JobFilterParams {
     pub label: Option<String>,
     /// Only jobs submitted with this API key: a key ID, or `self`.
     pub key: Option<String>,
+    /// Only the jobs of this person: the label of their API keys, or `self`.
+    pub owner: Option<String>,
 }
 
 /// The jobs that are waiting for one reason.

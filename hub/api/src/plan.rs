@@ -91,6 +91,8 @@ impl core::fmt::Display for PlannedCredits {
 pub struct Capacity {
     pub matching_agents: u64,
     pub idle: u64,
+    /// How many of the job's shards or tasks the matching agents can run at once.
+    pub slots: u32,
 }
 
 named! {
@@ -106,6 +108,7 @@ named! {
         Network = "network",
         /// Its owner does not provide a secret that the job needs.
         Secret = "secret",
+        Volume = "volume",
         Quarantined = "quarantined",
         Kind = "kind",
         Cpus = "cpus",

@@ -133,11 +133,14 @@ pub struct Project {
     pub vmem: VMem,
     /// IDs of the providers whose agents may run the project's commands.
     pub allowed_providers: Vec<String>,
+    /// Their names, in the same order.
+    pub allowed_provider_names: Vec<String>,
 }
 
 impl Project {
     /// `used_bytes` comes from [`World::accumulator_bytes_by_project`].
     pub fn of(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
+        let providers = || world.scheduler.workers().allowed_providers(id);
         Project {
             id: id.to_string(),
             name: project.name.clone(),
@@ -146,7 +149,10 @@ impl Project {
             weight: project.weight,
             available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
             escrow: world.ledger.escrow(id).to_string(),
-            allowed_providers: world.scheduler.workers().allowed_providers(id).map(|id| id.to_string()).collect(),
+            allowed_providers: providers().map(|id| id.to_string()).collect(),
+            allowed_provider_names: providers()
+                .filter_map(|id| Some(world.agents.provider(id)?.name.clone()))
+                .collect(),
             vmem: VMem {
                 used_bytes,
                 charged_bytes: world.jobs.load(id).accumulator_bytes,
@@ -178,12 +184,14 @@ pub struct Key {
     pub project: Option<String>,
     /// Set for a provider key, which has no scopes.
     pub provider: Option<String>,
+    pub project_name: Option<String>,
+    pub provider_name: Option<String>,
     pub expires_at: Option<String>,
     pub state: KeyState,
 }
 
 impl Key {
-    pub fn of(id: KeyId, key: &KeyRecord, at: Timestamp) -> Key {
+    pub fn of(id: KeyId, key: &KeyRecord, world: &forge_projections::World, at: Timestamp) -> Key {
         let state = match () {
             () if key.revoked.is_some() => KeyState::Revoked,
             () if !key.is_live(at) => KeyState::Expired,
@@ -195,6 +203,8 @@ impl Key {
             scopes: key.scopes.clone(),
             project: key.project.map(|p| p.to_string()),
             provider: key.provider.map(|p| p.to_string()),
+            project_name: key.project.and_then(|id| Some(world.tenants.project(id)?.name.clone())),
+            provider_name: key.provider.and_then(|id| Some(world.agents.provider(id)?.name.clone())),
             expires_at: key.expires_at.map(|t| t.to_string()),
             state,
         }

@@ -125,14 +125,19 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
             let longer = RaisedLimit::DeadlineMs(limit.0.saturating_mul(2).max(1000));
             vec![retry_with("allow more time, including any wait for agents", vec![longer])]
         }
-        Failure::Dependency { job: cause, .. } => vec![
-            row!("find out why {cause} did not succeed", "forge job show {cause}", "hub.job('{cause}').explain()"),
-            row!(
-                "retry it, and run this job after the new one",
-                "forge job retry {id} --after JOB",
-                "hub.job('{id}').retry(after=JOB)"
-            ),
-        ],
+        Failure::Dependency { job: cause, .. } => {
+            let folder =
+                job.submitted.after.iter().find(|after| after.job == *cause).and_then(|after| after.folder.as_deref());
+            let folder = folder.map_or(String::new(), |folder| format!("={}", shell_word(folder)));
+            vec![
+                row!("find out why {cause} did not succeed", "forge job show {cause}", "hub.job('{cause}').explain()"),
+                row!(
+                    "retry it, and run this job after the new one",
+                    "forge job retry {id} --after JOB{folder}",
+                    "hub.job('{id}').retry(after=JOB)"
+                ),
+            ]
+        }
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
             row!("see what the agents reported", "forge job logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
@@ -232,7 +237,7 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
         "not_started" => row!("check that the agents can run the program and install what it needs"),
         "program-not-found" => {
             let send = row!(
-                "install the program on the agents, or submit it as an input and run it as `./NAME`",
+                "install the program on the agents or in the job's image, or submit it as an input and run it as `./NAME`",
                 "--input FILE",
                 "inputs="
             );
@@ -280,16 +285,26 @@ impl From<Remedy> for Suggestion {
                 row!("close the job if no more tasks will follow", "forge job close {id}", "hub.job('{id}').close()")
             }
             AddCredits { project, amount, has_next_stage } => {
+                let project = shell_word(&project);
                 let later = if has_next_stage { "; later stages will need more" } else { "" };
                 row!("add {amount} credits to the project{later}", "forge project credits {project} {amount}")
             }
-            RaiseShardQuota(id, to) => {
+            RaiseShardQuota(project, to) => {
+                let project = shell_word(&project);
                 row!(
                     "raise the project's quota to {to} running shards or tasks",
-                    "forge project quota {id} --shards {to}"
+                    "forge project quota {project} --shards {to}"
                 )
             }
             Relax(change, count) => Suggestion { additional_agents: Some(count), ..row!("{change}") },
+            AddAgent(_, _, required)
+                if let Some(agent) = required
+                    .software
+                    .first()
+                    .and_then(|name| forge_adapters::command::software::describe_agent(name)) =>
+            {
+                row!("connect {agent}")
+            }
             AddAgent(filter, kind, required) => {
                 let flag = match *required {
                     Requirements { cpus: cpus @ 2.., .. } => Some(format!("--cpus {cpus}")),
@@ -304,13 +319,16 @@ impl From<Remedy> for Suggestion {
                     flag.or(kind.map(|kind| format!("--kind {kind}"))).map(|flag| format!("forge agent run {flag}"));
                 Suggestion { command, ..row!("connect an agent that matches {filter}") }
             }
-            InviteAgent => row!("enrol an agent", "forge agents invite"),
+            InviteAgent => row!("enrol an agent", "forge invite --agent (or forge agents invite)"),
             ReleaseAgent => row!("have an operator release an agent", "forge agents release AGENT"),
             Undrain(id) => row!("lift the drain", "forge agents undrain {id}"),
-            AllowCommands(id) => row!(
-                "start an agent that accepts them, unconfined if it has no sandbox",
-                "forge agent run --allow-commands {id} [--allow-unconfined]"
-            ),
+            AllowCommands(project) => {
+                let project = shell_word(&project);
+                row!(
+                    "start an agent that accepts them, unconfined if it has no sandbox",
+                    "forge agent run --allow-commands {project} [--allow-unconfined]"
+                )
+            }
             ProvideSecret(name) => {
                 row!(
                     "have an agent's owner provide the secret",
@@ -318,15 +336,22 @@ impl From<Remedy> for Suggestion {
                     "forge_hub.local(secrets=[\"{name}\"])"
                 )
             }
-            AllowNetwork(id) => row!(
-                "run the job without the network, or start an agent that allows it",
-                "forge agent run --allow-commands {id} --allow-network"
-            ),
-            AllowProvider(id, provider) => {
-                let provider = provider.map_or("PROVIDER".into(), |provider| provider.to_string());
+            ProvideVolume(wanted) => {
+                let (name, mode) = wanted.split_at(wanted.find(':').unwrap_or(wanted.len()));
+                row!("have an agent's owner offer the folder", "forge agent run --volume {name}=PATH{mode} …")
+            }
+            AllowNetwork(project) => {
+                let project = shell_word(&project);
+                row!(
+                    "run the job without the network, or start an agent that allows it",
+                    "forge agent run --allow-commands {project} --allow-network"
+                )
+            }
+            AllowProvider(project, provider) => {
+                let (project, provider) = (shell_word(&project), shell_word(provider.as_deref().unwrap_or("PROVIDER")));
                 row!(
                     "allow a provider that you trust with your programs and data",
-                    "forge project allow {id} {provider}"
+                    "forge project allow {project} {provider}"
                 )
             }
         }

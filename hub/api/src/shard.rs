@@ -98,6 +98,9 @@ pub struct Shard {
     pub percent: Option<u16>,
     /// The agent that is computing the shard or whose result was accepted.
     pub agent: Option<String>,
+    /// Its host name. Until a job of a built-in kind has finished, only operators see it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// Every attempt, oldest first.
     pub attempts: Vec<Attempt>,
     /// False if the oldest attempts are omitted because the job's history is too long to scan.
@@ -129,7 +132,7 @@ impl Shard {
             Some(work) => work.is_accepted(id.shard),
             // Tasks keep their results even if their job fails or is cancelled.
             None => {
-                let is_reused = job.submitted.reuses.as_ref().is_some_and(|reuse| !reuse.pending.contains(id.shard));
+                let is_reused = job.reused.tasks.contains(id.shard);
                 job.tasks.is_some() && (job.is_complete() || accepted.is_some() || is_reused)
             }
         };
@@ -147,6 +150,8 @@ impl Shard {
             () => ShardState::Queued,
         };
         let agent = accepted.or(live).map(|a| a.agent.clone());
+        let named = agent.as_ref().filter(|_| sees_spot_checks || job.tasks.is_some() || job.ended.is_some());
+        let host = named.and_then(|id| Some(world.agents.get(id.parse().ok()?)?.capabilities.host.clone()));
         let failed_attempts =
             attempts.iter().filter(|a| a.outcome.is_some_and(AttemptOutcome::is_failure)).count() as u16;
         Some(Shard {
@@ -155,6 +160,7 @@ impl Shard {
             state,
             percent: running.get(&id.shard).map(|progress| progress.permille() / 10),
             agent,
+            host: host.filter(|host| !host.is_empty()),
             attempts,
             attempts_complete,
             failed_attempts,

@@ -39,7 +39,7 @@ request! {
         verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
         /// Limits on cost, time and retries.
         limits: Option<BTreeMap<JobLimit, Value>> = optional(Type::Object(limit_fields())),
-        /// From 0 to 9; each step doubles the job's share of the project's agents.
+        /// From 0 to 9; each step doubles the job's part of its owner's share.
         priority: Option<u8> = with_default(Type::Integer(0..=9), PRIORITY_DEFAULT),
         /// Key-value pairs for filtering job lists.
         labels: Option<BTreeMap<String, String>> = optional(formats::labels(false)),

@@ -191,7 +191,9 @@ impl Table<Task> {
         table.add(memory, |task| task.peak_memory_bytes.map(Cell::Bytes));
         table.add(status("memory_limit_bytes", None), |task| Cell::of(task.memory_limit_bytes));
         let agent = Column { is_numeric: false, ..measurement("agent", "AGENT", "Agent", "") };
-        table.add(agent, |task| Cell::of(task.agent.clone()));
+        table.add(agent, |task| {
+            task.agent.as_ref().map(|id| Cell::Worded(id.clone(), task.host.as_ref().unwrap_or(id).clone()))
+        });
         table.add(status("attempt", Some("ATTEMPT")).wide(), |task| Cell::of(task.attempt));
         table.add(status("outputs", Some("OUTPUTS")), outputs);
         table.add(status("detail", Some("DETAIL")).wide(), |task| Cell::of(task.detail.clone()));

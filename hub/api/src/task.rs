@@ -123,6 +123,9 @@ pub struct Task {
     pub memory_limit_bytes: Option<u64>,
     /// The agent of the current or last attempt.
     pub agent: Option<String>,
+    /// The host name that it reports. Absent once the hub has forgotten the agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// The number of that attempt, from 1.
     pub attempt: Option<u16>,
     /// The attempts that did not finish the task, oldest first: the last 3 in a list of tasks, and otherwise the last

@@ -185,6 +185,7 @@ fn small_bodies_match_golden_files() {
         token: Some("…".into()),
         name: Some("slurm".into()),
         provider: "v12".into(),
+        provider_name: Some("lab".into()),
         anchor: false,
         state: agent::EnrolmentState::Active,
         uses: 0,

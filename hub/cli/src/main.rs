@@ -6,7 +6,9 @@ mod arguments;
 mod commands;
 mod jobs;
 mod local;
+mod remote;
 mod session;
+mod software;
 mod submission;
 mod terminal;
 #[cfg(test)]
@@ -14,10 +16,11 @@ mod tests;
 
 use arguments::{kind_help, spec_arguments};
 use clap::{FromArgMatches, Parser};
+use commands::agent::Verb as AgentVerb;
 use commands::args::{Cli, TopLevel};
 use commands::help;
 use commands::job::Verb;
-use commands::local::{AgentVerb, HubVerb};
+use commands::local::HubVerb;
 use session::contexts;
 use std::process::ExitCode;
 use terminal::{fail, output, stdio};
@@ -58,7 +61,9 @@ fn main() -> ExitCode {
     output::set_color(cli.global.color);
     let is_daemon = matches!(
         cli.command,
-        TopLevel::Hub(HubVerb::Run { .. }) | TopLevel::Agent(AgentVerb::Run { .. }) | TopLevel::Dev(_)
+        TopLevel::Hub(HubVerb::Run { .. } | HubVerb::Start { .. })
+            | TopLevel::Agent(AgentVerb::Run { .. })
+            | TopLevel::Dev(_)
     );
     let _output = is_daemon.then(stdio::detach);
     let format = cli.global.output;

@@ -13,6 +13,7 @@ from ._executor import Executor
 from ._job import Job
 from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
+from ._pickling import Ref
 from ._results import Estimate, Histogram, Losses, Video
 from ._tasks import Task, TaskJob, TaskTable
 from ._values import PythonJob
@@ -28,6 +29,8 @@ from .errors import (
     JobFailedError,
     NotFoundError,
     UnavailableError,
+    UnpicklableError,
+    WorkerError,
 )
 
 __all__ = [
@@ -52,12 +55,15 @@ __all__ = [
     "Losses",
     "NotFoundError",
     "PythonJob",
+    "Ref",
     "Task",
     "TaskJob",
     "TaskOptions",
     "TaskTable",
     "UnavailableError",
+    "UnpicklableError",
     "Video",
+    "WorkerError",
     "local",
 ]
 

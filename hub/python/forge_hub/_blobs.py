@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Protocol, TypeVar
 from urllib.parse import quote
 
 from blake3 import blake3
@@ -26,6 +26,8 @@ from ._transport import Transport
 from .errors import ForgeError, InvalidRequestError, UnavailableError
 
 Buffer = bytes | bytearray | memoryview
+T = TypeVar("T")
+R = TypeVar("R")
 
 #: Each write has to finish within the transport's timeout, even on a thin link that several connections share.
 CHUNK_BYTES = 128 << 10
@@ -41,48 +43,80 @@ DOWNLOAD_CONNECTIONS_MAX = 16
 _END = 2**63
 
 
-def digest_of(*parts: Buffer) -> str:
+class Contents(Protocol):
+    """Bytes in memory or on disk."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, part: slice, /) -> Buffer: ...
+
+
+class _OpenFile:
+    def __init__(self, file: BinaryIO) -> None:
+        self._file, self._size, self._lock = file, file.seek(0, os.SEEK_END), threading.Lock()
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice) -> bytes:
+        size = min(part.stop, self._size) - part.start
+        try:
+            with self._lock:
+                self._file.seek(part.start)
+                chunk = self._file.read(size)
+        except OSError as error:  # urllib3 would take it for a network error
+            raise ForgeError(f"could not read {self._file.name}: {error}") from error
+        if len(chunk) < size:
+            raise InvalidRequestError(f"{self._file.name} changed during the upload")
+        return chunk
+
+
+def _flat(parts: Sequence[Contents]) -> list[Contents]:
+    return [memoryview(part).cast("B") if isinstance(part, Buffer) else part for part in parts if len(part)]
+
+
+def _chunks(parts: Sequence[Contents], skip: int) -> Iterator[Buffer]:
+    for part in parts:
+        for start in range(skip, len(part), CHUNK_BYTES):
+            yield part[start : start + CHUNK_BYTES]
+        skip = max(0, skip - len(part))
+
+
+def digest_of(*parts: Contents) -> str:
     """Return the digest of the concatenated parts, as ``blake3:…``."""
     hasher = blake3()
-    for part in parts:
-        hasher.update(memoryview(part).cast("B"))
+    for chunk in _chunks(_flat(parts), 0):
+        hasher.update(chunk)
     return f"blake3:{hasher.hexdigest()}"
 
 
-def upload(transport: Transport, parts: Sequence[Buffer], name: str | None = None) -> str:
-    """Upload the concatenation of contiguous buffers, unless the project has it already, and return its digest."""
-    views = [memoryview(part).cast("B") for part in parts if len(part)]
+def digest_of_file(path: Path) -> str:
+    """Return the digest of a file."""
+    with path.open("rb") as file:
+        return digest_of(_OpenFile(file))
 
-    def chunks(skip: int) -> Iterator[bytes]:
-        for view in views:
-            for start in range(skip, len(view), CHUNK_BYTES):
-                yield bytes(view[start : start + CHUNK_BYTES])
-            skip = max(0, skip - len(view))
 
-    return _put(transport, digest_of(*views), sum(map(len, views)), chunks, name)
+def upload(transport: Transport, parts: Sequence[Contents], name: str | None = None, digest: str | None = None) -> str:
+    """Upload the concatenation of `parts`, unless the project has it already, and return its digest."""
+    flat = _flat(parts)
+    return _put(
+        transport, digest or digest_of(*flat), sum(map(len, flat)), lambda skip: map(bytes, _chunks(flat, skip)), name
+    )
 
 
 def upload_file(transport: Transport, path: str | os.PathLike[str]) -> str:
     """Upload a file under its name, unless the project has it already, and return its digest."""
     path = Path(path).expanduser()
     with path.open("rb") as file:
-        hasher = blake3()
-        while chunk := file.read(CHUNK_BYTES):
-            hasher.update(chunk)
-        size = file.tell()
+        return upload(transport, [_OpenFile(file)], path.name)
 
-        def chunks(offset: int) -> Iterator[bytes]:
-            while offset < size:
-                try:
-                    chunk = os.pread(file.fileno(), min(CHUNK_BYTES, size - offset), offset)
-                except OSError as error:  # urllib3 would take it for a network error
-                    raise ForgeError(f"could not read {path}: {error}") from error
-                if not chunk:
-                    raise InvalidRequestError(f"{path} changed during the upload")
-                offset += len(chunk)
-                yield chunk
 
-        return _put(transport, f"blake3:{hasher.hexdigest()}", size, chunks, path.name)
+def in_parallel(request: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Like `map`, but a few at a time, which hides the round trips."""
+    # A progress bar needs the main thread, and no other can be started once that has ended.
+    if len(items) <= 1 or getattr(threading, "_SHUTTING_DOWN", False):
+        return list(map(request, items))
+    with _threads(PARTS) as (pool, _):
+        return list(pool.map(request, items))
 
 
 @contextmanager
@@ -175,13 +209,23 @@ def read(transport: Transport, path: str, digest: str) -> io.BytesIO:
     return file
 
 
+def read_range(transport: Transport, path: str, start: int, end: int) -> bytes:
+    """Download a part of the file at a REST path, which the caller has to verify."""
+    chunks: list[bytes] = []
+    _receive(transport, path, start, end, chunks.append, lambda: None)
+    return b"".join(chunks)
+
+
 def read_blob(transport: Transport, digest: str) -> io.BytesIO:
     """Download a blob into memory."""
     return read(transport, f"/v1/blobs/{digest}", digest)
 
 
-def save_blob(transport: Transport, digest: str, target: Path) -> None:
-    """Download a blob to a file, which appears only once it is complete. The next call resumes an interrupted one."""
+def save(transport: Transport, path: str, digest: str, target: Path, contents: bytes | None = None) -> None:
+    """Download a REST path to a file, which appears once it is complete. The next call resumes an interrupted one.
+
+    If `contents` match the digest, they are used instead.
+    """
     partial = target.with_name(f".{os.urandom(8).hex()}.part")
     kept = target.with_name(f".{digest[-16:]}.part")
     partial.touch(exist_ok=False)
@@ -191,7 +235,10 @@ def save_blob(transport: Transport, digest: str, target: Path) -> None:
             if kept.lstat().st_uid == partial.stat().st_uid and not kept.is_symlink():
                 kept.replace(partial)
         with partial.open("r+b") as file:
-            _get(transport, f"/v1/blobs/{digest}", digest, file)
+            if contents is not None and digest_of(contents) == digest:
+                file.truncate(file.write(contents))
+            else:
+                _get(transport, path, digest, file)
         partial.replace(target)
     except (KeyboardInterrupt, UnavailableError):
         with suppress(OSError):

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import functools
+import itertools
 import json
-import operator
-import time
 import types
-import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from importlib.resources import files
+from pathlib import Path, PurePath
+from typing import Any, ParamSpec, TypeVar
 
-from . import _blobs, _environment, _options, _pickling
+from . import _environment, _options, _program, _settings
+from ._host import Host
+from ._inputs import Inputs, PathLike, Paths, listed, prepare_in_place
 from ._options import TaskOptions
+from ._pickling import Packed, Pickler, Ref, Script, is_global
+from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
+from ._spool import SPOOLED_BYTES_MIN, Spool
 from ._transport import Transport
 from ._values import SINGLE_CALL_LABEL, PythonJob
 from .errors import ForgeError, InvalidRequestError
@@ -24,15 +28,17 @@ T = TypeVar("T")
 #: A lease costs the hub about a millisecond, so a larger map of short calls is divided into about this many batches.
 BATCHES_WANTED_MAX = 4096
 BATCH_SIZE_MAX = 1000
-INLINE_BYTES_MAX = 8 << 10
+ITEMS_MAX = 10_000_000
 NAME_CHARACTERS_MAX = 60
-#: How many uploaded sets of modules a client remembers, and for how long it trusts the hub to keep them.
-MODULE_SETS_MAX = 8
-MODULES_KEPT_SECONDS = 60
+SEARCHED_MAX = 64
+#: A process pool has no time limit, and this is the longest that the hub accepts.
+HOST_TIME_LIMIT = "30d"
 
-_Files = tuple[tuple[str, bytes], ...]
-#: The digest of each manifest, and when it was uploaded.
-_uploaded: weakref.WeakKeyDictionary[Transport, dict[_Files, tuple[str, float]]] = weakref.WeakKeyDictionary()
+_SCALARS = frozenset({type(None), bool, int, float})
+_CONTAINERS = frozenset({list, tuple, dict})
+#: Iterating over these runs none of the user's code, which could change an array between two calls.
+_STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
+_REMOTE = {".forge/forge_remote.py": files("forge_hub").joinpath("_remote.py").read_bytes()}
 
 
 class CallOptions(TaskOptions, total=False):
@@ -40,145 +46,273 @@ class CallOptions(TaskOptions, total=False):
 
     Attributes
     ----------
+    inputs : path, callable, or an iterable of them
+        Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
+        arguments of each call, and returns the paths that only that call needs.
+    outputs : path or iterable of paths
+        Files, folders or globs that each call writes. They are saved in the current folder along with its value.
+    optional_outputs : path or iterable of paths
+        Like `outputs`, but a call need not write them.
     packages : sequence of str, or False
         Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
         to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
     batch_size : int
         The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
-        outcome. By default, it is the number of items divided by 4,096.
+        outcome. By default, it is the number of items divided by 4,096, and 100 for an executor.
     logs : bool
         Whether to show what the calls print. The default is True.
     """
 
+    inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]]
+    outputs: Paths
+    optional_outputs: Paths
     packages: Sequence[str] | bool
     batch_size: int
     logs: bool
 
 
-class Call(NamedTuple):
-    """A function with its arguments."""
-
-    function: Callable[..., Any]
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-
-
 class Caller:
     """Submits calls with certain options. `Client.options` returns one."""
 
-    def __init__(self, transport: Transport, options: Mapping[str, Any], pins_packages: bool) -> None:
+    def __init__(
+        self, transport: Transport, options: Mapping[str, Any], pins_packages: bool, host: Host | None
+    ) -> None:
         _options.convert(dict.fromkeys(options), CallOptions.__optional_keys__)
-        self._transport = transport
-        self._options = dict(options)
+        software = _options.convert({name: options.get(name) for name in ("image", "conda")})
+        if software and options.get("packages"):
+            raise TypeError("`packages` cannot be added to an image or a conda environment; make them part of it")
+        if software:
+            host, pins_packages = None, False
+        self._transport, self._host = transport, host
+        self._options = {name: value for name, value in options.items() if value is not None}
         self._batch_size: int | None = self._options.pop("batch_size", None)
         self._logs = self._options.pop("logs", None) is not False
+        self._inputs = listed(self._options.pop("inputs", None))
+        self._outputs = {
+            name: [PurePath(path).as_posix() for path in listed(self._options.pop(name, None))]
+            for name in ("outputs", "optional_outputs")
+        }
         packages = self._options.pop("packages", None)
         self._pin = pins_packages if packages is None else packages is not False
         self._packages = None if packages in (None, True, False) else _options._list(packages)
         _options.convert(self._options)
+        for name, given in software.items():
+            self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
+        if host:
+            self._options.setdefault("time_limit", HOST_TIME_LIMIT)
+            if not self._options.setdefault("network", True):
+                raise InvalidRequestError(
+                    "`network=False` needs a sandbox", "invalid-request", ["use `local(isolate=True)`"]
+                )
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
-        return self._start_all(name_of(function), *unary([Call(function, args, kwargs)]), is_single=True)
+        if self._options.get("open"):
+            raise TypeError("a single call cannot be an open job; use `map_async`")
+        name, sender = name_of(function), Sender(self, self._transport)
+        item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
+        labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
+        return sender.start(name, sender.script, [item], 1, labels=labels)
 
     def _map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
         """Start a map, unless it has no items."""
-        name = name_of(function)
-        if len(iterables) == 1:
-            items = list(iterables[0])
-            return self._start_all(name, function, items) if items else None
-        calls = [Call(function, args, {}) for args in zip(*iterables, strict=False)]
-        return self._start_all(name, *unary(calls)) if calls else None
+        name, sender = name_of(function), Sender(self, self._transport)
+        items = sender.pack_map(function, iterables)
+        batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
+        return sender.start(name, sender.script, items, batch_size) if items else None
 
-    def _start_all(self, name: str, function: Any, items: Sequence[Any], is_single: bool = False) -> PythonJob[Any]:
-        return self._start(name, *_pack(function, items, is_single), is_single)
-
-    def _add(self, job: PythonJob[Any], function: Any, items: Sequence[Any]) -> range:
-        if not items:
-            return range(0)
+    def _add(self, job: PythonJob[Any], function: Any, iterable: Iterable[Any]) -> range:
         first = (job._status.get("request") or job.status()["request"])["spec"]
-        spec = self._spec(name_of(function), *_pack(function, items, False))
-        spec |= {"env": first["env"], "packages": first.get("packages")}
-        added = self._transport.json("POST", f"{job._path}/tasks", body={"spec": spec})
+        if first.get("image") or first.get("conda"):
+            self._host, self._pin = None, False
+        self._outputs, self._options["env"] = {name: first[name] for name in self._outputs}, first["env"]
+        name, sender = name_of(function), Sender(self, self._transport)
+        sender.fields["packages"] = first.get("packages")
+        items = sender.pack_map(function, [iterable])
+        job._imported |= sender.imported
+        return sender.add(job, name, sender.script, items) if items else range(0)
+
+
+class Sender:
+    """Packs the calls of one job or one executor, and sends them. One thread may pack while another sends.
+
+    Attributes
+    ----------
+    pool : str or None
+        Set for an executor. Only calls with the same value share workers.
+    fields : dict
+        Further fields of each spec.
+    reduce : callable or None
+        See `Pickler`.
+    """
+
+    def __init__(self, caller: Caller, transport: Transport, pool: str | None = None) -> None:
+        self._caller, self._transport, self.pool = caller, transport, pool
+        self.fields: dict[str, Any] = {}
+        self.reduce: Callable[[Any], Any] | None = None
+        self.has_initializer = self.inherits_settings = False
+        self.imported: set[str] = set()
+        outputs = [path for paths in caller._outputs.values() for path in paths]
+        if caller._host:
+            prepare_in_place(caller._inputs, outputs)
+            self._folder, self.inputs = None, Inputs((), (), warns=False)
+        else:
+            self._folder, self.inputs = Path.cwd() if outputs else None, Inputs(caller._inputs, outputs, warns=True)
+            self.fields |= caller._outputs
+        #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
+        self._context: dict[str, Any] = {}
+        self._uploaded: list[dict[str, Any]] | None = None
+        self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
+        self.script = self.new_script()
+        self._head: tuple[Pickler, Packed] | None = None
+        self._is_head_a_name = False
+        #: The long strings among the last call's arguments, by position.
+        self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
+        #: The fields that select a worker, and the modules that they provide for.
+        self._environment: tuple[dict[str, Any], set[str]] | None = None
+
+    def new_script(self, shares_globals: bool = True) -> Script:
+        return Script(self.imported, shares_globals, self.inputs)
+
+    def _pickler(self) -> Pickler:
+        if not self._context:
+            host, options = self._caller._host, self._caller._options
+            self._context = {"pool": self.pool} | ({"settings": _settings.describe()} if self.inherits_settings else {})
+            self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
+        return Pickler(self._spool, self.imported, self.script, self.inputs, self.reduce)
+
+    def pack(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], what: str, seen: Any = None) -> Item:
+        """Return a copy of a call. `seen` has the arguments and keywords as the user gave them, if they differ."""
+        seen_args, seen_kwargs = seen or (args, kwargs)
+        own_files = self.inputs.select(seen_args, seen_kwargs, self._spool)
+        if self._head and not own_files and all(map(_is_scalar, args)):
+            return args
+        if not seen:
+            seen_args = args = tuple(map(self._shared_if_constant, args, itertools.count()))
+        pickler = self._pickler()
+        if self._head:
+            pickler.follow(self._head[0])
+        first = _likely_shared([*([] if seen else [function]), *seen_args, *seen_kwargs.values()])
+        packed = pickler.pack((first, function, args, kwargs), what)
+        packed.files = own_files
+        return packed
+
+    def _shared_if_constant(self, value: Any, position: int) -> Any:
+        """No call can change a long string, so one that recurs need not be copied."""
+        last, ref = self._strings.pop(position, (None, None))
+        if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
+            return value
+        self._strings[position] = (value, ref := (ref or Ref(value)) if value is last else None)
+        return ref or value
+
+    def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
+        """Pack a call for each item, while holding only one of them in memory."""
+        self._spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
+        self._is_head_a_name = is_global(function)
+        # The function is pickled once, unless a generator could change what it holds between two calls.
+        if self._is_head_a_name or types.GeneratorType not in map(type, iterables):
+            self._head = (
+                pickler := self._pickler(),
+                pickler.pack(function, "the function, or a variable that it uses,"),
+            )
+        calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
+        items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
+        if len(items) > ITEMS_MAX:
+            fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
+            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too-many-items", [fix])
+        return items
+
+    def environment(self) -> dict[str, Any]:
+        """Upload the modules and inputs, unless no further module has been needed, and return their part of a spec."""
+        caller, imported = self._caller, set(self.imported)
+        if self._environment is None or self._environment[1] != imported:
+            context, in_place = dict(self._context), caller._host is not None and not caller._pin
+            if caller._host:
+                context |= caller._host.modules(imported, context["path"]) if in_place else {"path": []}
+            if self._uploaded is None:
+                self._uploaded = self.inputs.upload(self._transport)
+            found = _environment.capture(
+                () if in_place else imported, pin=caller._pin, requirements=caller._packages or ()
+            )
+            modules = found.files | _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
+            fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, self._uploaded)}
+            if caller._packages is not None or found.packages:
+                fields["packages"] = found.packages
+            self._environment = (fields, imported)
+        return self._environment[0]
+
+    def start(
+        self, name: str, script: Script, items: Sequence[Item], batch_size: int, **overrides: Any
+    ) -> PythonJob[Any]:
+        """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
+        caller = self._caller
+        batch_size = caller._batch_size if caller._batch_size is not None else 1 if self._folder else batch_size
+
+        def submission(spec: dict[str, Any]) -> dict[str, Any]:
+            options = {"name": name} | caller._options | overrides
+            body = _options.submission("python", spec | {"batch_size": batch_size}, options)
+            # An argument has to succeed, even if `after_any` names it too.
+            after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
+            return body | {"after": list({each["job"]: each for each in after}.values())}
+
+        status = self._post("/v1/jobs", submission, name, script, items)
+        job = PythonJob[Any](self._transport, status)
+        job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
+        job._is_in_place = caller._host is not None
+        job._imported, job._caller = self.imported, caller
+        return job
+
+    def add(self, job: PythonJob[Any], name: str, script: Script, items: Sequence[Item]) -> range:
+        """Add calls to an open job, and return their numbers."""
+        env = {"env": self._caller._options.get("env")}
+        added = self._post(f"{job._path}/tasks", lambda spec: _options.place({"spec": spec}, env), name, script, items)
         return range(added["first"], added["first"] + added["count"])
 
-    def _start(
-        self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool = False
-    ) -> PythonJob[Any]:
+    def _post(
+        self, path: str, body: Callable[[dict[str, Any]], Any], name: str, script: Script, items: Sequence[Item]
+    ) -> Any:
+        def attempt() -> Any:
+            head, definitions = self._head[1] if self._head else None, list(script.definitions)
+            spec = self._shipper.calls(
+                head,
+                definitions,
+                items,
+                is_head_a_name=self._is_head_a_name,
+                is_pool=self.pool is not None,
+                has_initializer=self.has_initializer,
+            )
+            spec |= {"python": _environment.python_version(), "name": name}
+            return self._transport.json("POST", path, body=body(spec | self.environment() | self.fields))
+
         try:
-            return self._submit(name, packer, function, items, is_single)
+            return attempt()
         except ForgeError as error:
             if error.code != "blob-missing":
                 raise
         # A file has just been deleted with the last job that used it.
-        _uploaded.pop(self._transport, None)
-        return self._submit(name, packer, function, items, is_single)
-
-    def _spec(self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes]) -> dict[str, Any]:
-        environment = _environment.capture(packer.imported, pin=self._pin, requirements=self._packages or ())
-        spec = {
-            "python": _environment.python_version(),
-            "name": name,
-            "modules": _upload_modules(self._transport, environment.files),
-            "function": self._source([function], "function"),
-            "items": self._source([_pickling.index(items), *items], "items"),
-            "objects": [_blobs.upload(self._transport, parts, "argument") for parts in packer.objects.values()],
-        }
-        if self._packages is not None or environment.packages:
-            spec["packages"] = environment.packages
-        return spec
-
-    def _submit(
-        self, name: str, packer: _pickling.Packer, function: bytes, items: Sequence[bytes], is_single: bool
-    ) -> PythonJob[Any]:
-        if is_single and self._options.get("open"):
-            raise TypeError("a single call cannot be an open job; use `map_async`")
-        batch_size = self._batch_size
-        if batch_size is None:
-            batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
-        spec = self._spec(name, packer, function, items) | {"batch_size": batch_size}
-        body = _options.submission("python", spec, self._options)
-        body.setdefault("name", name)
-        if is_single:
-            body["labels"] = body.get("labels", {}) | SINGLE_CALL_LABEL
-        status = self._transport.json("POST", "/v1/jobs", body=body)
-        return PythonJob(self._transport, status, None if status.get("open") else len(items), self._logs)
-
-    def _source(self, parts: Sequence[bytes], name: str) -> str | dict[str, str]:
-        size = sum(map(len, parts))
-        if size <= INLINE_BYTES_MAX:
-            return {"base64": base64.b64encode(b"".join(parts)).decode()}
-        # Each part is a write to the socket.
-        are_small = size < len(parts) * _blobs.PROBE_BYTES_MIN
-        return _blobs.upload(self._transport, [b"".join(parts)] if are_small else parts, name)
+        self._shipper.forget()
+        self._environment = self._uploaded = None
+        return attempt()
 
 
-def _pack(function: Any, items: Sequence[Any], is_single: bool) -> tuple[_pickling.Packer, bytes, list[bytes]]:
-    packer = _pickling.Packer()
-    pickled, pickles = pickle_function(packer, function), []
-    for index, item in enumerate(packer.items(items)):
-        if isinstance(item, Exception):
-            raise unpicklable("an argument" if is_single else f"item {index}", item)
-        pickles.append(item)
-    return packer, pickled, pickles
+def _likely_shared(values: list[Any]) -> list[Any]:
+    """Return the long containers, and then the other objects, among some arguments or in short containers of theirs.
 
-
-def unary(calls: Sequence[Call]) -> tuple[Any, list[Any]]:
-    """Return a function of one argument, and an item for each call. A function that all calls share travels once.
-
-    Both are made of the standard library's objects, which need no code on the worker and add nothing to a traceback.
+    A pickle numbers its objects, so these have the same opcodes in several calls only if they come before what varies.
     """
-    first = calls[0].function
-    if all(_identity(call.function) == _identity(first) for call in calls):
-        # Each item calls what it is given with its own arguments, and the function gives it `first`.
-        items = [operator.methodcaller("__call__", *call.args, **call.kwargs) for call in calls]
-        return operator.methodcaller("__call__", functools.partial(first)), items
-    return operator.methodcaller("__call__"), [functools.partial(f, *args, **kwargs) for f, args, kwargs in calls]
+    long, others = [], []
+    for value in itertools.islice(values, SEARCHED_MAX):  # Breadth first
+        if type(value) not in _CONTAINERS:
+            others += [] if _is_scalar(value) else [value]
+        elif len(value) > SEARCHED_MAX:
+            long.append(value)
+        else:
+            values += value.values() if type(value) is dict else value
+    return sorted(long, key=len, reverse=True) + others
 
 
-def _identity(function: Any) -> tuple[int, int]:
-    """Tell functions apart. A bound method is a new object each time that it is looked up."""
-    return (id(function.__func__), id(function.__self__)) if type(function) is types.MethodType else (id(function), 0)
+def _is_scalar(value: Any) -> bool:
+    return type(value) in _SCALARS or (type(value) is str and len(value) < SPOOLED_BYTES_MIN)
 
 
 def name_of(function: Any) -> str:
@@ -189,37 +323,3 @@ def name_of(function: Any) -> str:
         function = function.func
     name = str(getattr(function, "__name__", None) or type(function).__name__)
     return "".join(filter(str.isprintable, name))[:NAME_CHARACTERS_MAX] or "function"
-
-
-def pickle_function(packer: _pickling.Packer, function: Any) -> bytes:
-    """Return the pickle of a job's function, or raise `InvalidRequestError`."""
-    try:
-        return packer.function(function)
-    except Exception as error:
-        raise unpicklable("the function, or a variable that it uses,", error) from error
-
-
-def unpicklable(what: str, cause: Exception) -> InvalidRequestError:
-    """Return the exception for something that cannot be sent."""
-    fix = "create generators, files, locks and connections inside the function"
-    error = InvalidRequestError(f"{what} cannot be pickled: {cause}", "unpicklable", [fix])
-    error.__cause__ = cause
-    return error
-
-
-def _upload_modules(transport: Transport, files: Mapping[str, bytes]) -> str:
-    """Upload files as one blob, unless that was done a moment ago, and return the digest of their manifest."""
-    known, key = _uploaded.setdefault(transport, {}), tuple(files.items())
-    digest, uploaded = known.get(key, ("", -float("inf")))
-    if time.time() - uploaded > MODULES_KEPT_SECONDS:
-        pack = _blobs.upload(transport, [b"".join(files.values())], "modules")
-        manifest, offset = [], 0
-        for path, contents in files.items():
-            place = {"blob": pack, "offset": offset}
-            manifest.append({"path": path, "digest": _blobs.digest_of(contents), "bytes": len(contents), **place})
-            offset += len(contents)
-        digest = _blobs.upload(transport, [json.dumps(manifest).encode()], "modules.json")
-        if len(known) >= MODULE_SETS_MAX:
-            known.clear()
-        known[key] = (digest, time.time())
-    return digest

@@ -9,11 +9,13 @@ import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
-from . import _context, _display, _kinds, _run
+from . import _context, _display, _kinds, _pool, _run
 from ._calls import Caller, CallOptions
 from ._executor import Executor
+from ._host import Host
 from ._job import Job
 from ._options import JobOptions, TaskOptions
+from ._pickling import Ref
 from ._results import DECODERS, Estimate, Losses, Video
 from ._tasks import TaskJob, TaskTable
 from ._transport import PAGE_ITEMS_MAX, Transport
@@ -72,6 +74,8 @@ class Client:
 
     #: Whether agents install the caller's versions of packages, because they do not share its interpreter.
     _pins_packages = True
+    #: Set if workers are like children of this process.
+    _host: Host | None = None
 
     def __init__(
         self,
@@ -97,13 +101,16 @@ class Client:
         return self._transport.url
 
     def close(self) -> None:
-        """Close the connections. Jobs keep running."""
+        """Shut down this client's executors, which waits for their calls, and disconnect. Other jobs keep running."""
+        _pool.close_all(self._transport, abort=False)
         self._transport.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None:
+            _pool.close_all(self._transport, abort=True)
         self.close()
 
     def __reduce__(self) -> NoReturn:
@@ -130,7 +137,8 @@ class Client:
     ) -> list[T]:
         """Call a function for each item, and return the values in order.
 
-        The function travels with the local modules that it uses. Ctrl-C stops waiting, and leaves the job running.
+        The function travels with the local modules that it uses. Each call gets its own copy of its arguments; see
+        `put`. Ctrl-C stops waiting, and leaves the job running.
 
         Parameters
         ----------
@@ -186,10 +194,13 @@ class Client:
         range(2, 3)
         >>> job.close().result()
         """
-        return self.options()._add(job, function, list(items))
+        caller: Caller = job._caller or self.options()
+        return caller._add(job, function, items)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, and return its job. All keywords go to the function; see `options`.
+
+        A `PythonJob` among the arguments stands for its result, which does not pass through this process.
 
         Examples
         --------
@@ -198,6 +209,19 @@ class Client:
         """
         return self.options().submit(function, *args, **kwargs)
 
+    def put(self, value: T, /) -> Ref[T]:
+        """Return a handle to a snapshot of a value, which each worker loads once and its calls share.
+
+        Pass the handle in place of the value. Calls must not change the value, and its NumPy arrays are read-only. It
+        is kept in a temporary file, and uploaded with the first job that uses it.
+
+        Examples
+        --------
+        >>> model = hub.put(load_model())
+        >>> hub.map(lambda image: model.predict(image), images)
+        """
+        return Ref(value)
+
     def options(self, **options: Unpack[CallOptions]) -> Caller:
         """Return an object whose `submit` uses these `CallOptions`.
 
@@ -205,17 +229,36 @@ class Client:
         --------
         >>> hub.options(gpu=1, memory="16G").submit(train, epochs=10).result()
         """
-        return Caller(self._transport, self._task_options(options), self._pins_packages)
+        return Caller(self._transport, self._task_options(options), self._pins_packages, self._host)
 
-    def executor(self, **options: Unpack[CallOptions]) -> Executor:
-        """Return a `concurrent.futures.Executor` whose calls use these `CallOptions`.
+    def executor(
+        self,
+        max_workers: int | None = None,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: int | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Executor:
+        """Return a replacement for a `concurrent.futures.ProcessPoolExecutor`, with workers of its own.
+
+        Parameters
+        ----------
+        max_workers : int, optional
+            The most calls that run at once. By default, as many as the cluster has room for.
+        initializer, initargs : callable and tuple, optional
+            Each worker calls ``initializer(*initargs)`` before its first call. If that raises, all futures do.
+        max_tasks_per_child : int, optional
+            Replace a worker after this many calls.
+        **options
+            `CallOptions`.
 
         Examples
         --------
         >>> with hub.executor() as pool:
         ...     futures = [pool.submit(simulate, rate) for rate in rates]
         """
-        return Executor(self.options(**options))
+        return Executor(self.options(**options), max_workers, initializer, initargs, max_tasks_per_child)
 
     # Programs
 
@@ -231,6 +274,7 @@ class Client:
         stdout: _run.PathLike | None = None,
         checkpoint: _run.PathLike | Iterable[_run.PathLike] = (),
         deterministic: bool = False,
+        reuse: Job[Any] | str | None = None,
         job: Job[Any] | str | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskJob[TaskTable]:
@@ -248,7 +292,7 @@ class Client:
             fastest. Its values are iterables, or strings in the CLI's syntax, such as ``"@scans/*.tif"``. If a
             parameter's values are `Path` objects within the current folder, each task gets its own file.
         inputs : path or iterable of paths
-            Files, folders or globs that every task gets, read-only.
+            Files, folders, globs or URLs that every task gets, read-only.
         writable_inputs : path or iterable of paths
             Like `inputs`, but each task gets a private copy that it can change.
         outputs : path or iterable of paths
@@ -261,6 +305,8 @@ class Client:
             Where the program saves its state. After exit code 85, it is started again with that, on any agent.
         deterministic : bool
             The program has no side effects, so a slow task may also be started on a second agent.
+        reuse : Job or str, optional
+            An earlier job. Only the tasks whose command, inputs or software differ from its own are run.
         job : Job or str, optional
             An open job to add the tasks to, in place of starting a new one.
         **options
@@ -273,6 +319,7 @@ class Client:
         """
         files = {"input": inputs, "writable-input": writable_inputs, "output": outputs}
         files |= {"optional-output": optional_outputs, "stdout": stdout or (), "checkpoint": checkpoint}
+        files["reuse"] = reuse.id if isinstance(reuse, Job) else reuse or ()
         job_id = job.id if isinstance(job, Job) else job
         given = options if job else self._task_options(options)
         return _run.submit(self._transport, command, each, files, deterministic, job_id, given)
@@ -385,18 +432,18 @@ class Client:
         Parameters
         ----------
         job : str
-            An ID such as ``j1842``, a name, which selects the newest job of that name, or ``"last"`` for the newest
-            job that was submitted with this API key.
+            An ID such as ``j1842``, a name, which selects your newest job of that name, or ``"last"`` for your newest
+            job. A colleague's job needs its ID.
 
         Raises
         ------
         NotFoundError
         """
         if not re.fullmatch(r"j\d+", job):
-            query = {"key": "self"} if job == "last" else {"name": job}
-            found = next(self._transport.items("/v1/jobs", {**query, "limit": 1}), None)
+            query = {} if job == "last" else {"name": job}
+            found = next(self._transport.items("/v1/jobs", {**query, "owner": "self", "limit": 1}), None)
             if found is None:
-                raise NotFoundError(f"no job matches `{job}`", "not-found", ["`hub.jobs()` lists the jobs"])
+                raise NotFoundError(f"none of your jobs matches `{job}`", "not-found", ["`hub.jobs()` lists the jobs"])
             job = found["id"]
         return self._attach(self._transport.json("GET", f"/v1/jobs/{job}"))
 

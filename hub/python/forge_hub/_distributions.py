@@ -23,7 +23,7 @@ _DEVELOPMENT = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lin
 
 def is_installed(path: str) -> bool:
     """Return whether a path lies where installers put packages."""
-    return "/site-packages/" in f"{path}/" or "/dist-packages/" in f"{path}/"
+    return not {"site-packages", "dist-packages"}.isdisjoint(path.replace(os.sep, "/").split("/"))
 
 
 def _normalize(name: str) -> str:

@@ -10,6 +10,7 @@ import contextlib
 import dis
 import functools
 import importlib.util
+import itertools
 import os
 import pickle
 import re
@@ -36,7 +37,7 @@ DATA_FILE_BYTES_MAX = 1 << 20
 # A file this recent can change again without a new timestamp, on file systems with coarse ones.
 _SETTLE_NS = 2 * 10**9
 _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
-_STANDARD_LIBRARY = os.path.dirname(dis.__file__) + os.sep
+_STANDARD_LIBRARY = (os.path.dirname(dis.__file__) + os.sep, os.path.join(sys.base_exec_prefix, "DLLs", ""))
 # This package is on no index, and most of its imports are optional. These are not.
 _OWN_IMPORTS = ("blake3", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
 
@@ -44,8 +45,8 @@ _OWN_IMPORTS = ("blake3", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (
 class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """A pickler (protocol 5) that adds to `imported` the name of every module that its pickles need."""
 
-    def __init__(self, file: Any, imported: set[str]) -> None:
-        super().__init__(file, protocol=5)
+    def __init__(self, file: Any, imported: set[str], buffer_callback: Any = None) -> None:
+        super().__init__(file, protocol=5, buffer_callback=buffer_callback)
         self.imported = imported
 
     def reducer_override(self, obj: Any) -> Any:
@@ -113,6 +114,19 @@ def capture(imported: Iterable[str], *, pin: bool, requirements: Sequence[str] =
         raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
     pins = sorted([*requirements, *(found.pin for found in search.distributions if found.pin)])
     return Environment(dict(sorted({**search.files, **_cloudpickle_files()}.items())), pins)
+
+
+def is_local(path: str) -> bool:
+    """Return whether a module's file is the user's own."""
+    return not (is_installed(path) or path.startswith(_STANDARD_LIBRARY))
+
+
+def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
+    """Return the code of the local modules that `capture` would ship, by absolute path, and their import roots."""
+    search = _SourceSearch()
+    with contextlib.suppress(OSError):  # If the worker needs that file, it reports the error.
+        search.run(imported)
+    return search.files, search.roots
 
 
 def fix_for_missing(module: str) -> str:
@@ -198,7 +212,7 @@ class _Search:
             status = os.stat(source)
             if status.st_size > DATA_FILE_BYTES_MAX and not _CODE.search(path):
                 message = f"{source} is not shipped with `{name}`, because it exceeds {DATA_FILE_BYTES_MAX >> 20} MiB"
-                warnings.warn(f"{message}; pass its contents as an argument", ForgeWarning, stacklevel=1)
+                warnings.warn(f"{message}; add it to `inputs=`", ForgeWarning, stacklevel=1)
             elif path not in self.files:
                 self._bytes += status.st_size
                 if self._bytes > BYTES_MAX or len(self.files) >= FILES_MAX:
@@ -211,6 +225,21 @@ class _Search:
                 self.files[path] = file.contents
                 shipped.append((path, file))
         return shipped
+
+
+class _SourceSearch(_Search):
+    def __init__(self) -> None:
+        super().__init__(pin=False, chosen=set())
+        self.roots: set[str] = set()
+
+    def _ship(self, name: str, location: str) -> list[tuple[str, _File]]:
+        self.roots.add(os.path.dirname(location))
+        files = itertools.islice(_module_files(name, location), FILES_MAX)
+        found = [(source, _read(source, os.stat(source))) for _, source in files if source.endswith(".py")]
+        self.files |= {source: file.contents for source, file in found}
+        for _, file in found:
+            self._pending.extend(file.mentions)
+        return []
 
 
 def _locations(name: str) -> list[str]:
@@ -252,6 +281,12 @@ def _module_files(name: str, location: str) -> Iterator[tuple[str, str]]:
 class _File:
     version: tuple[int, ...]
     contents: bytes
+
+    @functools.cached_property
+    def mentions(self) -> set[str]:
+        """A quick approximation of `imports`, since compiling a large project would take many seconds."""
+        lines = re.findall(rb"(?m)^[ \t]*(?:from (\w+)|import ([\w., ]+))", self.contents)
+        return {name.decode() for line in lines for name in re.findall(rb"[\w.]+", b"".join(line))}
 
     @functools.cached_property
     def imports(self) -> frozenset[str]:

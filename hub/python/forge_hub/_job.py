@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from . import _display, _options, _program
+from . import _display, _options, _saving
 from ._progress import Watch
 from ._transport import Transport
 from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints
@@ -125,7 +125,7 @@ class Job(Generic[T]):
         """Wait for the job, download its output files like ``forge job result --save``, and return the folder."""
         self.wait()
         folder = Path(folder).expanduser()
-        _program.run(self._transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
+        self._save(folder)
         if self.state != "succeeded":
             warnings.warn(f"job {self.id} did not succeed, so its output files are incomplete", ForgeWarning, 2)
         return folder
@@ -184,6 +184,11 @@ class Job(Generic[T]):
             return JobCancelledError(f"job {self.id} was cancelled", "cancelled", job_id=self.id)
         error = self._status["error"]
         return JobFailedError(f"job {self.id} failed: {error['detail']}", error["code"], hints(error), self.id)
+
+    def _save(self, folder: Path) -> None:
+        if self.state != "succeeded":
+            raise self._error()
+        _saving.save_result(self._transport, self.id, folder)
 
     def _retry_request(self) -> dict[str, Any]:
         return {}

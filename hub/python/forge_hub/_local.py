@@ -17,6 +17,7 @@ from typing import Any
 from . import _display, _program
 from ._client import Client
 from ._context import Context
+from ._host import Host
 from ._transport import Transport
 from .errors import ForgeError
 
@@ -54,7 +55,7 @@ class _Process:
         self._log = folder / "log"
         directory = folder / "data" if data is None else Path(data).expanduser().absolute()
         command = [program, "dev", "-o", "json", "--listen=127.0.0.1:0", f"--data={directory}", *options]
-        environment = _program.environment(str(folder / "config"))
+        self.environment = environment = _program.environment(str(folder / "config"))
         # `python` in a command is this interpreter, even if its environment is not activated.
         environment["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
         with open(self._log, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
@@ -116,7 +117,8 @@ def _disown_all() -> None:
         process.disown()
 
 
-os.register_at_fork(after_in_child=_disown_all)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_disown_all)
 
 
 class LocalClient(Client):
@@ -132,8 +134,9 @@ class LocalClient(Client):
 
     _pins_packages = False
 
-    def __init__(self, options: list[str], data: str | os.PathLike[str] | None) -> None:
-        self._process = _Process(options, data)
+    def __init__(self, options: list[str], data: str | os.PathLike[str] | None, isolate: bool) -> None:
+        self._process = _Process(options if isolate else [*options, "--no-python-sandbox"], data)
+        self._host = None if isolate else Host(self._process.environment)
         try:
             ready = self._process.ready()
             self.dashboard: str = ready["dashboard"]
@@ -151,8 +154,10 @@ class LocalClient(Client):
 
     def close(self) -> None:
         """Stop the hub. Its jobs and results are lost, unless it was given a `data` folder."""
-        super().close()
-        self._process.stop()
+        try:
+            super().close()
+        finally:
+            self._process.stop()
 
     def _task_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         # With the hub's default of 1 GiB, a small machine would leave cores idle and a large one its memory.
@@ -177,11 +182,12 @@ def local(
     slots: int | None = None,
     data: str | os.PathLike[str] | None = None,
     secrets: Sequence[str] = (),
+    isolate: bool = False,
 ) -> LocalClient:
     """Start a hub on this machine, and return a client for it.
 
-    The hub stops when the client is closed or this process ends. Functions run in this interpreter's environment, and
-    each task may use its cores' share of the memory. Tasks run in the best sandbox that is available.
+    The hub stops when the client is closed or this process ends. Functions run as in a process pool, with your
+    packages, files, working directory, environment and network. Each task may use its cores' share of the memory.
 
     Parameters
     ----------
@@ -195,6 +201,9 @@ def local(
         A folder that keeps jobs and results for the next session. By default, they are deleted.
     secrets : sequence of str
         Environment variables of this process, or ``NAME=@FILE``, to provide to the jobs that ask for them.
+    isolate : bool
+        Run functions in a sandbox, as a cluster would, to check that they name all their `inputs` and `outputs`.
+        Programs always run in one.
 
     Examples
     --------
@@ -204,4 +213,4 @@ def local(
     """
     options = [f"--agents={agents}", f"--nodes={nodes}", "--allow-unconfined", f"--python={sys.executable}"]
     options += [f"--secret={secret}" for secret in secrets]
-    return LocalClient(options + ([] if slots is None else [f"--slots={slots}"]), data)
+    return LocalClient(options + ([] if slots is None else [f"--slots={slots}"]), data, isolate)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import math
 import numbers
+import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
@@ -34,7 +35,7 @@ class JobOptions(TypedDict, total=False):
     name : str
     labels : mapping of str to str
     priority : int
-        0 to 9, by default 5. Each step doubles the job's share of the project's agents.
+        0 to 9, by default 5. Each step doubles the job's part of its owner's share.
     cpus : int
         Cores to reserve for each task.
     memory, disk : int or str
@@ -55,6 +56,8 @@ class JobOptions(TypedDict, total=False):
         Wait for credits and matching agents instead of failing.
     after : Job, str, or a sequence of them
         Start once these jobs have succeeded.
+    after_any : Job, str, or a sequence of them
+        Start once these jobs have finished, even if they fail.
     verify : str or mapping
         ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object. Only for built-in kinds.
     """
@@ -74,6 +77,7 @@ class JobOptions(TypedDict, total=False):
     max_concurrency: int
     allow_wait: bool
     after: HasId | str | Sequence[HasId | str]
+    after_any: HasId | str | Sequence[HasId | str]
     verify: str | Mapping[str, Any]
 
 
@@ -98,6 +102,12 @@ class TaskOptions(JobOptions, total=False):
         Environment variables. Only your API key can see their values, which are deleted with the job.
     secrets : sequence of str
         Names of environment variables that the agent's owner provides, and that the hub never sees.
+    volumes : str or sequence of str
+        Folders that the agent's owner offers, as ``"NAME"`` or ``"NAME:rw"``. Each is in the working directory.
+    image : str or path
+        A container image in a registry or an archive. For a function, it needs your minor version of Python.
+    conda : str, path, or a sequence of them
+        Conda packages such as ``"gdal>=3.9"``, or an environment file. For a function, your Python is added.
     network : bool
         Allow network access.
     seed : int
@@ -114,6 +124,9 @@ class TaskOptions(JobOptions, total=False):
     max_memory: Size
     env: Mapping[str, str]
     secrets: Sequence[str]
+    volumes: str | Sequence[str]
+    image: str | os.PathLike[str]
+    conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     network: bool
     seed: int
     log_limit: Size
@@ -153,6 +166,15 @@ def _strings(value: Mapping[str, Any]) -> dict[str, str]:
     return {name: str(text) for name, text in dict(value).items()}
 
 
+def _software(value: Any) -> Any:
+    """Return the values of its flag, unless it has been resolved."""
+    return value if isinstance(value, dict) else [os.fspath(part) for part in _list(value)]
+
+
+def _after(jobs: Any, **fields: bool) -> list[dict[str, Any]]:
+    return [{"job": getattr(job, "id", job), **fields} for job in _list(jobs)]
+
+
 def _verify(value: str | Mapping[str, Any]) -> Mapping[str, Any]:
     if not isinstance(value, str):
         return dict(value)
@@ -183,7 +205,8 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_concurrency": ("limits.max_concurrency", _same),
     "open": ("open", _same),
     "allow_wait": ("allow_wait", _same),
-    "after": ("after", lambda jobs: [{"job": getattr(job, "id", job)} for job in _list(jobs)]),
+    "after": ("after", _after),
+    "after_any": ("after", lambda jobs: _after(jobs, accepts_failure=True)),
     "verify": ("verify", _verify),
     "time_limit": ("spec.time_limit", _duration),
     "grace_period": ("spec.grace_period", _duration),
@@ -192,13 +215,16 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_memory": ("spec.max_memory", _reservation),
     "env": ("spec.env", _strings),
     "secrets": ("spec.secrets", _list),
+    "volumes": ("spec.volumes", _list),
+    "image": ("spec.image", _software),
+    "conda": ("spec.conda", _software),
     "network": ("spec.network", _same),
     "seed": ("spec.seed", _same),
     "log_limit": ("spec.log_limit", size_bytes),
 }
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
-RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed", "open"}
+RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed", "open", "image", "conda"}
 UPDATE_OPTIONS = {"name", "labels", "priority"} | {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 
 
@@ -224,6 +250,7 @@ def place(body: dict[str, Any], options: Mapping[str, Any], allowed: Collection[
     """Convert the options, put them into a request body, and return it."""
     for name, value in convert(options, allowed).items():
         section, _, field = _FIELDS[name][0].rpartition(".")
+        value = [*body.get(field, ()), *value] if field == "after" else value
         (body.setdefault(section, {}) if section else body)[field] = value
     return body
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import base64
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, TextIO
 
+from . import _blobs
 from ._transport import Transport
 
 #: How many tasks of a job have their output shown, and how much of each stream.
@@ -16,7 +16,6 @@ TASKS_MAX = 200
 STREAM_BYTES_MAX = 100_000
 #: How many running tasks are followed. The output of the others appears later.
 FOLLOWED_MAX = 32
-REQUESTS_AT_ONCE_MAX = 8
 
 Write = Callable[[str, TextIO], None]
 
@@ -106,15 +105,7 @@ class Output:
         for task in tasks:
             self._streams.setdefault(task, [_Stream(task, "stdout"), _Stream(task, "stderr")])
         streams = [stream for task in tasks for stream in self._streams[task] if not stream.is_truncated]
-        reads: list[Future[None]] = []
-        with ThreadPoolExecutor(REQUESTS_AT_ONCE_MAX) as pool:
-            for stream in streams:
-                try:
-                    reads.append(pool.submit(self._read_stream, stream, deadline))
-                except RuntimeError:  # The interpreter is exiting, and waits for an executor's last calls.
-                    self._read_stream(stream, deadline)
-        for read in reads:
-            read.result()
+        _blobs.in_parallel(lambda stream: self._read_stream(stream, deadline), streams)
         return streams
 
     def _read_stream(self, stream: _Stream, deadline: float | None) -> None:

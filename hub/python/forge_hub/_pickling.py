@@ -1,150 +1,257 @@
-"""Pickles functions and items, and loads values. A large argument becomes an *object*, which travels once."""
+"""Pickles calls for `_remote`, and loads what they return.
+
+A call is one pickle, as in a process pool, so it gets copies and they keep their identities. It refers to what is not
+copied: the definitions of the script, shared values, and the results of other jobs.
+"""
 
 from __future__ import annotations
 
-import copy
 import functools
 import io
-import itertools
+import os
+import pathlib
 import pickle
+import pkgutil
 import re
-import struct
 import sys
 import types
 import weakref
-from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Generic, NoReturn, TypeVar
 
-from ._blobs import Buffer, digest_of
+from . import _remote
+from ._blobs import digest_of
 from ._environment import RecordingPickler
+from ._inputs import Inputs
+from ._job import Job
+from ._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
+from .errors import UnpicklableError
 
-#: An argument of this size becomes an object if several items have it.
-SHARED_BYTES_MIN = 16 << 10
-#: An argument of this size becomes an object also in the function and in a single call, so that later jobs need not
-#: upload it again. An array of this size is too large to be copied for each of the items that share it.
-LARGE_BYTES_MIN = 1 << 20
-#: The digests have to fit into the spec. Further arguments are pickled in place.
-OBJECTS_MAX = 256
+T = TypeVar("T")
 
-_PROTOCOL = 5
-_SCALARS = frozenset({type(None), bool, int, float})
-_STRINGS = frozenset({bytes, bytearray, str})
-_CONTAINERS = frozenset({list, tuple, dict, set, frozenset})
-#: The assumed size of a container's element.
-_ELEMENT_BYTES = 16
-_PLAIN_MODULES = frozenset({"builtins", "datetime", "numpy"})
-#: The function of cloudpickle that sets the attributes of a class that was pickled by value.
-_FILL_CLASS = "_class_setstate"
-_HAS_CLASS = re.compile(_FILL_CLASS.encode())
-
+#: A value without these needs no `_Unpickler`, which is slower to start.
+_SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
 _CachedFunction = type(functools.cache(abs))
 _sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
+#: On Windows, `os` gets its contents from modules that a worker lacks or must not use. This has their names, by ID.
+_PORTABLE_NAMES = {
+    id(value): f"{module}:{name}"
+    for module in (("os.path", "os") if os.name == "nt" else ())
+    for name, value in vars(sys.modules[module]).items()
+    if name in sys.modules[module].__all__ and (value is os.path or (callable(value) and not isinstance(value, type)))
+}
 
 
-class Packer:
-    """Pickles the parts of one job. Arguments are recognised by identity, so a packer must not outlive its job.
+@dataclass
+class Packed:
+    """A pickle with its out-of-band buffers, and the shared values and jobs that it refers to."""
 
-    Attributes
-    ----------
-    imported : set of str
-        The modules that the pickles need.
-    objects : dict
-        The pickle of each object, by digest. It refers to the caller's memory instead of copying it.
+    stream: list[Part] = field(default_factory=list)
+    buffers: list[Part] = field(default_factory=list)
+    refs: dict[str, Packed] = field(default_factory=dict)
+    jobs: dict[str, Job[Any]] = field(default_factory=dict)
+    #: The path, the mode and the contents of each input file that only this call has.
+    files: list[tuple[str, int, list[Part]]] = field(default_factory=list)
+
+    @functools.cached_property
+    def digest(self) -> str:
+        parts = [
+            (part.piece.digest, *part[1:]) if isinstance(part, Span) else part for part in self.stream + self.buffers
+        ]
+        return digest_of(repr(parts).encode())
+
+
+class Ref(Generic[T]):
+    """A value that calls share. `Client.put` returns one.
+
+    Wherever it occurs in a function or its arguments, a call finds the value instead.
     """
 
-    def __init__(self) -> None:
-        self.imported: set[str] = set()
-        self.objects: dict[str, list[Buffer]] = {}
-        #: By `id`: an argument, whose ID thus cannot be reused, and its digest, or None if it is pickled in place.
-        self._digests: dict[int, tuple[Any, str | None]] = {}
+    def __init__(self, value: T) -> None:
+        self._imported: set[str] = set()
+        pickler = Pickler(Spool(), self._imported)
+        self._packed, self._classes = pickler.pack(value, "the value"), pickler.classes
+        self._type = type(value).__name__
 
-    def function(self, function: Any) -> bytes:
-        """Return the pickle of the function."""
-        return self._dump(function, self._refer_if_large)
+    def __repr__(self) -> str:
+        return f"<Ref to {self._type} {self._packed.digest[-8:]}>"
 
-    def items(self, items: Sequence[Any]) -> list[bytes | Exception]:
-        """Return the pickle of each item, or the reason why it has none."""
-        if len(items) == 1:
-            return [self._try(items[0], self._refer_if_large)]
-        # The first pass counts the items that have each candidate. Its pickles are final only if they have none.
-        users: Counter[int] = Counter()
-        candidates: dict[int, Any] = {}
-        found: set[int] = set()
+    def __deepcopy__(self, _: object) -> Ref[T]:
+        return self
 
-        def survey(value: Any, size: int) -> _Reference | None:
-            is_new = id(value) not in candidates
-            candidates[id(value)] = value
-            found.add(id(value))
-            # An item's own container may hold shared arrays.
-            return None if is_new and type(value) in _CONTAINERS else _Reference("")
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a Ref can be passed only to calls that run on the hub")
 
-        pickles, again = [], []
-        for index, item in enumerate(items):
-            pickles.append(self._try(item, survey))
-            if found:
-                users.update(found)
-                found.clear()
-                again.append(index)
-        shared = [key for key, count in users.items() if count > 1]
-        shared.sort(key=lambda key: users[key] * _size(candidates[key]), reverse=True)
-        chosen = {key: candidates[key] for key in shared[: OBJECTS_MAX - len(self.objects)]}
-        candidates.clear()
 
-        def refer(value: Any, size: int) -> _Reference | None:
-            digest = self._digest(value) if id(value) in chosen else None
-            return _Reference(digest, is_shared=True) if digest else None
+class Script:
+    """The top-level functions and classes of `__main__` that calls have used, with their globals as they were then.
 
-        for index in again:
-            pickles[index] = self._try(items[index], refer)
-        return pickles
+    They are a series of pickles with one memo, which a worker loads once, as it would import a module. Without
+    `shares_globals`, only cached functions are, and the rest is copied with each call, as loky does.
+    """
 
-    def _refer_if_large(self, value: Any, size: int) -> _Reference | None:
-        digest = self._digest(value) if size >= LARGE_BYTES_MIN and type(value) not in _CONTAINERS else None
-        return _Reference(digest) if digest else None
+    def __init__(self, imported: set[str], shares_globals: bool, inputs: Inputs) -> None:
+        self.definitions: list[Packed] = []
+        self._shares_globals = shares_globals
+        self._pickler = Pickler(Spool(), imported, inputs=inputs)
+        #: By ID. The pickler's memo keeps the objects alive.
+        self._numbers: dict[int, int] = {}
+        #: False once a definition has failed, after which no other can be added.
+        self.is_intact = True
 
-    def _digest(self, value: Any) -> str | None:
-        """Make a value an object, if it can be one."""
-        if id(value) not in self._digests:
-            self._digests[id(value)] = (value, self._add_object(value) if len(self.objects) < OBJECTS_MAX else None)
-        return self._digests[id(value)][1]
+    def owns(self, obj: Any) -> bool:
+        return (
+            (self._shares_globals or type(obj) is _CachedFunction) and is_global(obj) and obj.__module__ == "__main__"
+        )
 
-    def _add_object(self, value: Any) -> str | None:
-        parts = _Parts()
+    def define(self, obj: Any) -> int:
+        """Add a definition unless it is there, and return its number."""
+        if id(obj) not in self._numbers:
+            self.is_intact = False
+            what = f"`{obj.__name__}`" if hasattr(obj, "__name__") else "the initializer"
+            self.definitions.append(self._pickler.pack(obj, f"{what}, or a variable that it uses,"))
+            self._numbers[id(obj)], self.is_intact = len(self._numbers), True
+        return self._numbers[id(obj)]
+
+    def reassigned(self) -> str | None:
+        """Return the name of a global that has been assigned since it was sent."""
+        main, sent = vars(sys.modules["__main__"]), self._pickler.main_globals
+        return next((name for name, value in sent.items() if main.get(name, value) is not value), None)
+
+
+def is_global(obj: Any) -> bool:
+    """Return whether this is a function or a class that its module has under its name."""
+    if not issubclass(type(obj), (type, types.FunctionType, types.BuiltinFunctionType, _CachedFunction)):
+        return False
+    found: Any = sys.modules.get(obj.__module__)
+    for name in obj.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return getattr(found, "__func__", found) is obj
+
+
+def _is_cached_by_value(obj: Any) -> bool:
+    return type(obj) is _CachedFunction and (obj.__module__ == "__main__" or "<locals>" in obj.__qualname__)
+
+
+class Pickler(RecordingPickler):
+    """Writes pickles to a spool. `inputs` checks the paths in them, and `reduce` can override how an object is sent."""
+
+    def __init__(
+        self,
+        spool: Spool,
+        imported: set[str],
+        script: Script | None = None,
+        inputs: Inputs | None = None,
+        reduce: Callable[[Any], Any] | None = None,
+    ) -> None:
+        self._writer = Writer(spool)
+        super().__init__(self._writer, imported, self._writer.is_in_band)
+        self._script, self._inputs, self._reduce = script, inputs, reduce
+        self.classes: list[type] = []
+        self.main_globals: dict[str, Any] = {}
+
+    def follow(self, first: Pickler) -> None:
+        """Refer to the objects that another pickler has written, whose pickle thus has to be loaded first."""
+        self.memo: Any = first.memo
+        self.globals_ref: dict[int, Any] = dict(first.globals_ref)
+
+    def pack(self, value: Any, what: str) -> Packed:
+        """Pickle a value, or raise `UnpicklableError` about `what` it is."""
+        packed = self._packed = Packed()
         try:
-            _PlainPickler(parts, self.imported).dump(value)
-        except pickle.PicklingError:
-            return None
-        if (digest := digest_of(*parts)) in self.objects:
-            # Two equal arrays must not become one on the worker, which ignores what follows a pickle.
-            parts.append(b"%d" % len(self.objects))
-            digest = digest_of(*parts)
-        self.objects[digest] = parts
-        return digest
-
-    def _try(self, value: Any, refer: _Refer) -> bytes | Exception:
-        try:
-            return self._dump(value, refer)
+            self.dump(value)
+        except (UnpicklableError, OSError, Warning):
+            raise
         except Exception as error:
-            return error
+            fix = "create generators, files, locks and connections inside the function or an initializer"
+            raise UnpicklableError(f"{what} cannot be pickled: {error}", "unpicklable", [fix]) from error
+        packed.stream, packed.buffers = self._writer.take()
+        if (
+            self._inputs
+            and self._inputs.warns
+            and all(not isinstance(part, Span) or len(part.piece) < 4 * SHARED_BYTES_MIN for part in packed.stream)
+        ):
+            for _, each in self.memo.copy().values():
+                self._inputs.notice(each)
+        return packed
 
-    def _dump(self, value: Any, refer: _Refer) -> bytes:
-        if type(value) in _SCALARS or (type(value) in _STRINGS and len(value) < SHARED_BYTES_MIN):
-            return pickle.dumps(value, _PROTOCOL)
-        parts = _Parts()
-        _Pickler(parts, self.imported, refer).dump(value)
-        return b"".join(parts)
-
-
-def index(pickles: Sequence[bytes]) -> bytes:
-    """Return what precedes the pickles in a spec's `items`."""
-    return struct.pack(f"<{len(pickles) + 2}Q", len(pickles), 0, *itertools.accumulate(map(len, pickles)))
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind is types.FunctionType and obj.__module__ == _remote.__name__:
+            return NotImplemented
+        if kind is Ref:
+            self.imported |= obj._imported
+            self._packed.refs |= obj._packed.refs | {obj._packed.digest: obj._packed}
+            self._packed.jobs |= obj._packed.jobs
+            for each in obj._classes:
+                if self._script and self._script.owns(each):
+                    self._script.define(each)
+            return _remote.shared, (obj._packed.digest,)
+        if issubclass(kind, Job):
+            if obj.kind != "python":
+                raise UnpicklableError(
+                    f"a `{obj.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
+                )
+            obj._check_project()
+            self.imported |= obj._imported
+            self._packed.jobs[obj.id] = obj
+            return _remote.result_of, (obj.id, obj._is_single)
+        if self._script and self._script.owns(obj):
+            return _remote.defined, (self._script.define(obj),)
+        if self._reduce and (reduced := self._reduce(obj)):
+            return reduced
+        if kind in (pathlib.PosixPath, pathlib.WindowsPath):
+            return pathlib.Path, ((self._inputs.relocate(obj) if self._inputs else obj).as_posix(),)
+        if kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable:
+            rebuild, arguments, *_ = reduced = obj.__reduce_ex__(5)
+            return (
+                (_remote.writable_array, (rebuild, *arguments))
+                if type(arguments[0]) is pickle.PickleBuffer
+                else reduced
+            )
+        if id(obj) in _PORTABLE_NAMES:
+            return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
+        if _is_cached_by_value(obj):
+            # It would be pickled as a name, which a worker cannot look up.
+            return functools.lru_cache(**obj.cache_parameters()), (obj.__wrapped__,)
+        if kind is types.CodeType:
+            # cloudpickle replaces the file name, without which a remote traceback says little.
+            rebuild, fields = self.dispatch_table[types.CodeType](obj)
+            return rebuild, tuple(obj.co_filename if field == "<dynamic-code>" else field for field in fields)
+        if issubclass(kind, type):
+            _sent_classes.add(obj)
+            self.classes.append(obj)
+        reduced = super().reducer_override(obj)
+        if (
+            kind is types.FunctionType
+            and reduced is not NotImplemented
+            and obj.__globals__.get("__name__") == "__main__"
+        ):
+            self.main_globals |= reduced[2][1]["__globals__"]
+        return reduced
 
 
 def load(pickled: bytes | memoryview) -> Any:
     """Unpickle what a call returned or raised."""
-    return _Unpickler(io.BytesIO(pickled)).load() if _HAS_CLASS.search(pickled) else pickle.loads(pickled)
+    if len(pickled) < SHARED_BYTES_MIN and not _SPECIAL_NAMES.search(pickled):
+        return pickle.loads(pickled)
+    return _Unpickler(io.BufferedReader(_View(pickled))).load()
+
+
+class _View(io.RawIOBase):
+    """Unlike `BytesIO`, it does not start with a copy."""
+
+    def __init__(self, data: bytes | memoryview) -> None:
+        self._rest = memoryview(data)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        part, self._rest = self._rest[: len(buffer)], self._rest[len(buffer) :]
+        buffer[: len(part)] = part
+        return len(part)
 
 
 class _Unpickler(pickle.Unpickler):
@@ -152,79 +259,6 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        if name == _FILL_CLASS:
+        if name == _remote.FILL_CLASS:
             return lambda kind, state: kind if kind in _sent_classes else found(kind, state)
-        return found
-
-
-@dataclass
-class _Reference:
-    digest: str
-    #: Whether several calls get the object, which a worker loads only once.
-    is_shared: bool = False
-
-
-#: Given a candidate and its size, returns what stands for it, or None to pickle it in place.
-_Refer = Callable[[Any, int], _Reference | None]
-
-
-class _Parts(list[Buffer]):
-    """A file that keeps large buffers instead of copying them."""
-
-    def write(self, data: Any) -> None:
-        self.append(data if type(data) is bytes else pickle.PickleBuffer(data).raw())
-
-
-def _is_array(value: Any) -> bool:
-    return type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
-
-
-def _size(value: Any) -> int:
-    """Estimate the size of a string, a container or an array."""
-    return int(value.nbytes) if _is_array(value) else len(value) * (1 if type(value) in _STRINGS else _ELEMENT_BYTES)
-
-
-class _Pickler(RecordingPickler):
-    """Offers each large string, container and array to `refer`."""
-
-    def __init__(self, file: _Parts, imported: set[str], refer: _Refer) -> None:
-        super().__init__(file, imported)
-        self._refer = refer
-
-    def persistent_id(self, value: Any) -> str | None:
-        kind = type(value)
-        if kind in _STRINGS or kind in _CONTAINERS:
-            size = len(value) if kind in _STRINGS else len(value) * _ELEMENT_BYTES
-            reference = self._refer(value, size) if size >= SHARED_BYTES_MIN else None
-            return reference.digest if reference else None
-        return str(value.digest) if kind is _Reference else None
-
-    def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, type):
-            _sent_classes.add(obj)
-        if type(obj) is _CachedFunction and (obj.__module__ == "__main__" or "<locals>" in obj.__qualname__):
-            # It would be pickled as a name, which a worker cannot look up.
-            return functools.lru_cache(**obj.cache_parameters()), (obj.__wrapped__,)
-        if type(obj) is types.CodeType:
-            # cloudpickle replaces the file name, without which a remote traceback says little.
-            rebuild, fields = self.dispatch_table[types.CodeType](obj)
-            return rebuild, tuple(obj.co_filename if field == "<dynamic-code>" else field for field in fields)
-        if not (_is_array(obj) and obj.nbytes >= SHARED_BYTES_MIN and (reference := self._refer(obj, obj.nbytes))):
-            return super().reducer_override(obj)
-        numpy = sys.modules["numpy"]
-        # A call must not change a shared array for the next one, so it gets a copy or cannot write to it.
-        if not reference.is_shared:
-            return numpy.asarray, (reference,)
-        if obj.nbytes < LARGE_BYTES_MIN:
-            return copy.copy, (reference,)
-        return numpy.asarray, (reference,), False, None, None, numpy.ndarray.setflags
-
-
-class _PlainPickler(RecordingPickler):
-    """Accepts only plain data. Instances in a pickle of their own would lose their identity with those outside it."""
-
-    def reducer_override(self, obj: Any) -> Any:
-        module = getattr(obj, "__module__", None) if callable(obj) else type(obj).__module__
-        if str(module).partition(".")[0] not in _PLAIN_MODULES:
-            raise pickle.PicklingError("not plain data")
-        return super().reducer_override(obj)
+        return pathlib.Path if found is pathlib.PosixPath and os.name == "nt" else found

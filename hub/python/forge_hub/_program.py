@@ -7,10 +7,12 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import sysconfig
 import tempfile
 import warnings
 from collections.abc import Sequence
+from typing import Any
 
 from . import errors
 from ._context import VARIABLES
@@ -32,7 +34,12 @@ def find() -> str:
     scripts = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))]
     if found := shutil.which("forge", path=os.pathsep.join([*scripts, *os.get_exec_path()])):
         return os.path.abspath(found)
-    raise errors.ForgeError("the `forge` program was not found", fixes=["install the wheel, or set FORGE to its path"])
+    fix = "install the wheel for this platform, or set FORGE to the program's path"
+    if sys.platform != "linux":
+        fix = "it is built only for Linux; connect with `forge_hub.Client()`, and call programs from a function"
+    raise errors.ForgeError(
+        "`local`, `run`, `image` and `conda` need the `forge` program, which was not found", fixes=[fix]
+    )
 
 
 def environment(config: str) -> dict[str, str]:
@@ -70,6 +77,21 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
         if line.startswith("warning: "):
             warnings.warn(line.removeprefix("warning: "), errors.ForgeWarning, stacklevel=4)
     return process.stdout
+
+
+def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any], python: str) -> Any:
+    """Upload an image or conda packages for functions of this Python version, and return their record."""
+    if isinstance(given, dict):
+        return given
+    text = b""
+    if len(given) == 1 and given[0].endswith((".json", ".txt", ".lock")):
+        with open(given[0], "rb") as file:
+            text = file.read()
+    if text.startswith(b"{"):  # This works where the program does not.
+        return json.loads(text)
+    is_solved = option == "conda" and b"@EXPLICIT" not in text
+    flags = [f"--{option}={part}" for part in [*given, *[f"python={python}"] * is_solved]]
+    return json.loads(run(transport, ["resolve", "-o", "json", *flags]))
 
 
 def _as_keyword(option: re.Match[str]) -> str:

@@ -140,7 +140,8 @@ class Video:
     def save(self, path: str | PathLike[str]) -> Path:
         """Download the video to a file, replacing any that exists, and return its path."""
         path = Path(path).expanduser()
-        _blobs.save_blob(self._transport, self.document["output"]["digest"], path)
+        digest = self.document["output"]["digest"]
+        _blobs.save(self._transport, f"/v1/blobs/{digest}", digest, path)
         return path
 
     def _repr_html_(self) -> str:

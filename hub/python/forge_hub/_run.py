@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from . import _options, _program
+from ._inputs import PathLike as PathLike
 from ._tasks import TaskJob, TaskTable
 from ._transport import Transport
 from .errors import InvalidRequestError
 
-PathLike = str | os.PathLike[str]
-
 #: The options whose flag is not their name.
-_FLAGS = {"labels": "label", "regions": "region"}
+_FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes": "volume"}
 
 
 class CommandJob(TaskJob[TaskTable]):
@@ -27,6 +26,9 @@ class CommandJob(TaskJob[TaskTable]):
 
     def _read(self) -> TaskTable:
         return self.tasks()
+
+    def _save(self, folder: Path) -> None:
+        _program.run(self._transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
 
 
 def submit(
@@ -38,7 +40,7 @@ def submit(
     job: str | None,
     options: Mapping[str, Any],
 ) -> CommandJob:
-    """Upload the inputs and submit the job. `files` has the paths of each flag. See `Client.run`."""
+    """Upload the inputs and submit the job. `files` has the values of further flags. See `Client.run`."""
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
     flags = [*_flags(options), *["--deterministic"] * deterministic, *[f"--job={job}"] * bool(job)]
     for flag, paths in files.items():
@@ -58,7 +60,7 @@ def _paths(paths: PathLike | Iterable[PathLike]) -> list[str]:
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
     for name, value in _options.convert(options, _options.OPTIONS - {"verify"}).items():
         flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"
-        if name == "after":
+        if name in ("after", "after_any"):
             yield from (f"{flag}={job['job']}" for job in value)
         elif isinstance(value, bool):
             yield from [flag] * value

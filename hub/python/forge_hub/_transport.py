@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import math
 import os
 import random
@@ -27,11 +28,15 @@ Query = Mapping[str, Any]
 
 #: How long a call keeps retrying without making progress.
 RETRY_SECONDS = 60.0
+#: A transport that retries for longer says so after this many failures in a row.
+REPORTED_FAILURES = 20
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
 CONNECT_SECONDS = 5.0
 #: How long a node may stay silent, on top of the time that a long poll asks it to wait.
 SILENCE_SECONDS = 30.0
+#: How long a request may take although the caller's own timeout has expired.
+OVERTIME_SECONDS = 2.0
 #: A node gets more time to respond to an upload, which it first copies to its peers at no less than this rate.
 REPLICATED_BYTES_PER_SECOND_MIN = 256 << 10
 #: With less delay, one connection fills the link.
@@ -67,9 +72,10 @@ class Transport:
         self.urls = context.urls
         self.closed = False
         self._check = check
+        self._retry_seconds: float | None = None
         self._answered = False
         #: The time of the quickest recent response.
-        self._delay = math.inf
+        self.delay = math.inf
         self._has_searched = self._has_used_store = False
         self._store_failed_at = -math.inf
         self._pools: dict[tuple[int, str], HTTPConnectionPool] = {}
@@ -79,6 +85,17 @@ class Transport:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client or a job cannot be pickled, because it holds the API key; pass `job.id` instead")
+
+    def patient(self, seconds: float, check: Callable[[], None]) -> Transport:
+        """Return a transport on the same connections that retries for this long, unless `check` raises."""
+
+        def check_both() -> None:
+            self.check_open()
+            check()
+
+        other = Transport(self.context)
+        vars(other).update(vars(self), _check=check_both, _retry_seconds=seconds)
+        return other
 
     def close(self) -> None:
         """Close the connections. Later requests raise `ForgeError`, and so do those that are being retried."""
@@ -94,7 +111,7 @@ class Transport:
 
     def is_far(self) -> bool:
         """Return whether it takes several connections to fill the link to the hub."""
-        return self._delay >= FAR_SECONDS_MIN
+        return self.delay >= FAR_SECONDS_MIN
 
     def accepts_store(self) -> bool:
         """Return whether a download may be redirected to the cluster's object store."""
@@ -185,7 +202,9 @@ class Transport:
             data = _encode(body)
         try:
             return self.retrying(
-                lambda node: self.send(node, method, path, query=query, body=data, headers=headers, wait=wait),
+                lambda node: self.send(
+                    node, method, path, query=query, body=data, headers=headers, wait=wait, deadline=deadline
+                ),
                 deadline=deadline,
             )
         except UnavailableError as error:
@@ -223,7 +242,11 @@ class Transport:
                 failures, since, reached = 0, now, progress()
             failures += 1
             # If no node has ever answered, the URL is more likely wrong than the cluster is to come back.
-            if now - since > RETRY_SECONDS or (not self._answered and failures >= len(self.urls)):
+            if self._retry_seconds and failures == REPORTED_FAILURES:
+                logging.getLogger("forge_hub").warning("Waiting for the hub to come back: %s", failure.detail)
+            if now - since > (self._retry_seconds or RETRY_SECONDS) or (
+                not self._answered and failures >= len(self.urls)
+            ):
                 failure.outcome_unknown = unknown
                 raise failure
             if deadline is not None and now > deadline:
@@ -248,6 +271,7 @@ class Transport:
         stream: bool = False,
         accept: tuple[int, ...] = (),
         stored_bytes: int = 0,
+        deadline: float | None = None,
     ) -> BaseHTTPResponse:
         """Make one attempt, within `retrying`. Raises for an error status that is not in `accept`.
 
@@ -263,6 +287,9 @@ class Transport:
         base = node if pool.proxy and node.startswith("http:") else urlsplit(node).path
         # The connect timeout also applies to each write of the body.
         connect = CONNECT_SECONDS if body is None or isinstance(body, bytes) else SILENCE_SECONDS
+        if deadline is not None:
+            left = max(0, deadline - started) + OVERTIME_SECONDS
+            connect, silence = min(connect, left), min(silence, left)
         response = pool.urlopen(
             method,
             base + path + (f"?{urlencode(pairs)}" if pairs else ""),
@@ -277,7 +304,7 @@ class Transport:
         self._answered = True
         if not wait:
             # It rises slowly, because a response can also be late for other reasons.
-            self._delay = min(time.monotonic() - started, 1.25 * self._delay)
+            self.delay = min(time.monotonic() - started, 1.25 * self.delay)
         if advertised := response.headers.get("Forge-Nodes"):
             # The key must not leave TLS because a node advertises a plain URL.
             schemes = ("https://",) if node.startswith("https:") else ("https://", "http://")

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import linecache
 import pickle
 import re
 import struct
 import time
+import weakref
 from collections.abc import Iterator, Mapping
 from importlib.resources import files
-from typing import Any, TypeVar, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from . import _environment, _pickling
+from . import _blobs, _environment, _pickling, _saving
 from ._output import Output
 from ._progress import Watch
+from ._remote import DISCARDED, RAISED, RECORD, RETURNED
 from ._tasks import TaskJob
 from ._transport import Transport
-from .errors import AuthenticationError, CallError, JobCancelledError, JobError, hints
+from .errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, WorkerError, hints, warn
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 T = TypeVar("T")
 
@@ -29,9 +34,8 @@ SINGLE_CALL_LABEL = {"python-result": "value"}
 REFRESH_SECONDS = 0.5
 
 _FRAME = struct.Struct("<IIBBQ")
-_RECORD = struct.Struct("<BQ")
 _WITHOUT_VALUE, _CANCELLED = 2, 3
-_RETURNED, _RAISED = 0, 1
+_WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 #: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
 _MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
@@ -40,9 +44,18 @@ _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 _REMEDIES = json.loads(files("forge_hub").joinpath("_remedies.json").read_bytes())
 #: For code that works in the caller's process but not on a worker, by a pattern of the exception.
 _EXCEPTION_FIXES = {
-    "^FileNotFoundError": "a call cannot see your files; read them first, and pass their contents",
-    "^ValueError: .*read-only": "a large array that several calls share is read-only; use `.copy()` in the function",
+    "^FileNotFoundError": "on a cluster, a call finds only the files that are listed in `inputs=`",
+    "^OSError: .*Read-only file system": "`inputs` are read-only; write to another path, and list it in `outputs=`",
+    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }
+
+
+class Outcome(NamedTuple):
+    """What a call returned, or else its exception."""
+
+    item: int
+    value: Any
+    has_failed: bool
 
 
 class PythonJob(TaskJob[T]):
@@ -51,24 +64,29 @@ class PythonJob(TaskJob[T]):
     While you wait for it, what the calls print is shown.
     """
 
-    def __init__(
-        self, transport: Transport, status: Mapping[str, Any], count: int | None = None, logs: bool = True
-    ) -> None:
+    def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
         super().__init__(transport, status)
         self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
-        self._known_count = count
+        self._known_count: int | None = None
         #: Whether the job is known to belong to the project of the API key.
-        self._is_own = count is not None
-        self._output = Output(transport, self.id, not self._is_single) if logs else None
-        #: By item, in order of completion: its value, or its exception if it is in `_failed`.
-        self._outcomes: dict[int, Any] = {}
-        self._failed: set[int] = set()
-        #: The outcome of the calls that the job never completed.
-        self._job_error: JobError | None = None
-        self._page_token: str | None = None
-        self._is_read = False
-        self._refreshed = time.monotonic()
-        self._note = ""
+        self._is_own = False
+        self._is_pool = self._is_read = self._is_in_place = False
+        self._warnings: set[str] = set()
+        self._output: Output | None = Output(transport, self.id, not self._is_single)
+        #: Where output files go, and the call that wrote each of those that have been saved.
+        self._folder: Path | None = None
+        self._saved: dict[str, int] = {}
+        #: If this process submitted the job: its `Caller`, and the modules that its values may need.
+        self._caller: Any = None
+        self._imported: set[str] = set()
+        #: What `result` has read so far.
+        self._reader = Reader(weakref.proxy(self))
+        self._outcomes: dict[int, Outcome] = {}
+
+    def _own(self, count: int | None, logs: bool, folder: Path | None, is_pool: bool) -> None:
+        """Record how this process has submitted the job."""
+        self._is_own, self._known_count, self._folder, self._is_pool = True, count, folder, is_pool
+        self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
 
     def result(
         self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
@@ -96,34 +114,33 @@ class PythonJob(TaskJob[T]):
             If they have not finished in time. They keep running.
         """
         with Watch(self.id, timeout, progress) as watch:
-            while not self._is_read:
-                self._read_page(watch, watch.next_wait())
-        if not return_exceptions:
-            own = (item for item in sorted(self._failed) if self._outcomes[item] is not self._job_error)
-            first = next(own, None)
-            if first is not None:
-                raise self._outcomes[first].with_traceback(None)
-        if self._job_error and not (return_exceptions and self._outcomes):
-            raise self._job_error.with_traceback(None)
-        values = [self._outcomes[item] for item in range(len(self._outcomes))]
+            while not self._reader.has_ended:
+                self._reader.read(watch, watch.next_wait(), self._outcomes)
+        outcomes, job_error = [self._outcomes[item] for item in range(len(self._outcomes))], self._reader.job_error
+        for _, error, has_failed in () if return_exceptions else outcomes:
+            if has_failed and error is not job_error:
+                raise error.with_traceback(None)
+        if job_error and not (return_exceptions and outcomes):
+            raise job_error.with_traceback(None)
+        values = [outcome.value for outcome in outcomes]
         return cast(T, values[0] if self._is_single else values)
 
     def as_completed(
         self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
     ) -> Iterator[tuple[int, Any]]:
-        """Yield the position and the value of each call as soon as it has finished. The rest is as for `result`."""
-        position = 0
+        """Yield the position and the value of each call as soon as it has finished. The rest is as for `result`.
+
+        Values are downloaded as you go and are not kept, so they need not fit into memory together.
+        """
+        reader = Reader(self)
         with Watch(self.id, timeout, progress) as watch:
-            while not self._is_read or position < len(self._outcomes):
-                if position == len(self._outcomes):
-                    self._read_page(watch, watch.next_wait())
-                for item in self._completed_since(position):
-                    position += 1
-                    if item in self._failed and not return_exceptions:
-                        raise self._outcomes[item].with_traceback(None)
-                    yield item, self._outcomes[item]
-        if self._job_error and not self._outcomes:
-            raise self._job_error.with_traceback(None)
+            while not reader.has_ended:
+                for item, value, has_failed in reader.read(watch, watch.next_wait()):
+                    if has_failed and not return_exceptions:
+                        raise value.with_traceback(None)
+                    yield item, value
+        if reader.job_error and not self._count():
+            raise reader.job_error
 
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
@@ -137,8 +154,40 @@ class PythonJob(TaskJob[T]):
         self.status()
         super().delete()
 
-    def _completed_since(self, position: int) -> list[int]:
-        return list(itertools.islice(reversed(self._outcomes), len(self._outcomes) - position))[::-1]
+    def _warn_once(self, topic: str, message: str) -> None:
+        if topic not in self._warnings:
+            self._warnings.add(topic)
+            warn(message)
+
+    def _save(self, folder: Path) -> None:
+        if self._is_in_place:
+            raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
+        self._check_project()
+        tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
+        entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
+        _saving.save(self._transport, folder, entries, replaces=False)
+
+    def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
+        return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
+
+    def _save_in_place(self, folder: Path, tasks: list[int]) -> None:
+        """Put the outputs of some calls where they would be if those had run here, one after another."""
+        entries: dict[str, tuple[int, _saving.Entry]] = {}
+        for task, outputs in zip(tasks, self._outputs(tasks), strict=True):
+            for entry in outputs:
+                other = entries[path][0] if (path := entry["path"]) in entries else self._saved.get(path, -1)
+                if other not in (-1, task) and entry["type"] != "folder":
+                    fix = f'`hub.job("{self.id}").save(FOLDER)` keeps all versions'
+                    self._warn_once("collision", f"several calls wrote `{path}`, and the last one's is kept; {fix}")
+                if task > other:
+                    entries[path] = (task, entry)
+        _saving.save(self._transport, folder, [(path, entry) for path, (_, entry) in entries.items()], replaces=True)
+        self._saved |= {path: task for path, (task, _) in entries.items()}
+
+    def _retried(self, status: Mapping[str, Any]) -> Self:
+        job = super()._retried(status)
+        job._folder, job._imported = self._folder, self._imported
+        return job
 
     def _count(self) -> int:
         """Return the number of calls, which is known once no more values can follow."""
@@ -156,53 +205,83 @@ class PythonJob(TaskJob[T]):
             raise AuthenticationError(detail, "forbidden", [f"if you trust project {project}, use one of its keys"])
         self._is_own = True
 
-    def _read_page(self, watch: Watch, wait: float) -> None:
-        """Add the outcomes of the next finished tasks. After an interruption, the same page is read again."""
-        self._check_project()
+
+class Reader:
+    """Reads the outcomes of a job's calls once, in order of completion.
+
+    Attributes
+    ----------
+    has_ended : bool
+    job_error : JobError or None
+        The outcome of the calls that the job never completed.
+    """
+
+    def __init__(self, job: PythonJob[Any]) -> None:
+        self._job = job
+        self.has_ended = False
+        self.job_error: JobError | None = None
+        self._page_token: str | None = None
+        self._seen: set[int] = set()
+        #: The kind of each failure, by item.
+        self._failed: dict[int, str] = {}
+        self._refreshed = time.monotonic()
+        self._note = ""
+
+    def read(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None = None) -> list[Outcome]:
+        """Return the next outcomes, and add them to `kept`. After an interruption, the same ones are read again."""
+        job = self._job
+        job._check_project()
+        self._look_at_running(watch)
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         query = {"page_token": self._page_token}
-        page = self._transport.request("GET", f"{self._path}/values", query=query, wait=wait, deadline=watch.deadline)
-        self._read_frames(memoryview(page.data), watch)
-        if token := page.headers.get("Forge-Next-Page-Token"):
-            self._page_token = token
-            self._look_at_running(watch)
-        else:
-            self._fail_the_rest(watch)
+        page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait, deadline=watch.deadline)
+        outcomes = self._read_frames(memoryview(page.data), watch)
+        for item, value, has_failed in outcomes:
+            self._seen.add(item)
+            if has_failed:
+                self._failed[item] = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
+        if job._folder:
+            job._save_in_place(job._folder, [item for item, _, has_failed in outcomes if not has_failed])
+        if not (token := page.headers.get("Forge-Next-Page-Token")):
+            outcomes += self._fail_the_rest(watch)
+        if kept is not None:
+            kept |= {outcome.item: outcome for outcome in outcomes}
+        self._page_token, self.has_ended = token, not token
         watch.bar.unit = "call"
-        watch.bar.show(len(self._outcomes), self._known_count or self._status["progress"]["planned"], self._describe())
+        watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["planned"], self._describe())
+        return outcomes
 
     def _look_at_running(self, watch: Watch) -> None:
-        if time.monotonic() >= self._refreshed + REFRESH_SECONDS:
-            self._status = self._transport.json("GET", self._path, deadline=watch.deadline)
-            self._note = watch.note(self._status)
-            if self._output and self._status["progress"]["running"]:
-                self._output.follow(watch.bar.write, watch.deadline)
+        job = self._job
+        if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
+            job._status = job._transport.json("GET", job._path, deadline=watch.deadline)
+            self._note = watch.note(job._status)
+            if job._output and job._status["progress"]["running"]:
+                job._output.follow(watch.bar.write, watch.deadline)
             self._refreshed = time.monotonic()
 
     def _describe(self) -> str:
         """Return what to say next to the progress bar."""
         if self._failed:
-            error = self._outcomes[next(iter(self._failed))]
-            example = error.code if isinstance(error, JobError) else type(error).__name__
-            return f"{len(self._failed):,} failed ({example})"
-        return "" if self._is_read else self._note
+            return f"{len(self._failed):,} failed ({next(iter(self._failed.values()))})"
+        return "" if self.has_ended else self._note
 
-    def _fail_the_rest(self, watch: Watch) -> None:
-        items = self._count()
-        if len(self._outcomes) == items > 0 and not self._failed:
+    def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
+        job = self._job
+        count = job._count()
+        if len(self._seen) == count > 0 and not self._failed:
             # The hub records that a moment later, and a quick call should not have to wait for it.
-            self._status["state"] = "succeeded"
+            job._status["state"] = "succeeded"
         else:
-            self._wait(watch)
-        if len(self._outcomes) < items or not items:
-            self._job_error = self._job_error or self._error()
-            for item in range(items):
-                if item not in self._outcomes:
-                    self._fail(item, self._job_error)
-        self._is_read = True
+            job._wait(watch)
+        job._is_read = True
+        if len(self._seen) == count > 0:
+            return []
+        self.job_error = job._error()
+        return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
-    def _read_frames(self, page: memoryview, watch: Watch) -> None:
-        printed, offset = [], 0
+    def _read_frames(self, page: memoryview, watch: Watch) -> list[Outcome]:
+        job, outcomes, printed, offset = self._job, [], [], 0
         without_value: set[int] = set()
         tracebacks: dict[int, list[str]] = {}
         while offset < len(page):
@@ -211,71 +290,76 @@ class PythonJob(TaskJob[T]):
             if status == _WITHOUT_VALUE:
                 without_value.update(range(task, task + count))
             elif status == _CANCELLED:
-                self._fail(
-                    task, JobCancelledError(f"call {task} of job {self.id} was cancelled", "cancelled", job_id=self.id)
-                )
+                error = JobCancelledError(f"call {task} of job {job.id} was cancelled", "cancelled", job_id=job.id)
+                outcomes.append(Outcome(task, error, True))
             else:
-                tracebacks[task] = self._read_records(range(task, task + count), page[offset - size : offset])
+                records = page[offset - size : offset]
+                outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
             if has_printed:
                 printed.append(task)
-        if without_value:
-            for row in self._transport.items(f"{self._path}/tasks", _LATEST_FAILURES):
-                if row["task"] in without_value:
-                    without_value.remove(row["task"])
-                    item = row["task"]
-                    self._fail(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row))
-                if not without_value:
-                    break
-        if printed and self._output:
-            self._output.finish(printed, tracebacks, watch.bar.write)
+        for row in job._transport.items(f"{job._path}/tasks", _LATEST_FAILURES) if without_value else ():
+            if (item := row["task"]) in without_value:
+                without_value.remove(item)
+                outcomes.append(
+                    Outcome(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row), True)
+                )
+            if not without_value:
+                break
+        if printed and job._output:
+            job._output.finish(printed, tracebacks, watch.bar.write)
+        return outcomes
 
-    def _read_records(self, items: range, records: memoryview) -> list[str]:
-        """Add the outcomes of a frame's calls, and return the tracebacks among them."""
-        tracebacks, offset = [], 0
+    def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:
+        """Return the outcomes of a frame's calls, and collect the tracebacks among them."""
+        outcomes, offset = [], 0
         for item in items:
             try:
-                status, size = _RECORD.unpack_from(records, offset)
-                offset += _RECORD.size + size
+                status, size = RECORD.unpack_from(records, offset)
+                offset += RECORD.size + size
                 contents = records[offset - size : offset]
-                if status == _RETURNED:
-                    self._outcomes[item] = _pickling.load(contents)
-                elif status == _RAISED:
+                if status == RETURNED:
+                    value = _pickling.load(contents)
+                elif status == RAISED:
                     type_name, message, traceback, pickled = pickle.loads(contents)
                     tracebacks.append(traceback)
-                    self._fail(item, self._raised(item, type_name, message, traceback, pickled))
+                    value = self._raised(item, type_name, message, traceback, pickled)
                 else:
                     failure = json.loads(bytes(contents))
-                    self._fail(item, self._call_error(item, failure["cause"], f"failed: {failure['detail']}"))
-            except Exception as cause:
-                error = self._call_error(item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}")
-                error.__cause__ = cause
-                self._fail(item, error)
-        return tracebacks
+                    value = self._call_error(item, failure["cause"], f"failed: {failure['detail']}")
+            except (Exception, SystemExit) as cause:
+                value = self._call_error(item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}")
+                status, value.__cause__ = RAISED, cause
+            outcomes.append(Outcome(item, value, status != RETURNED))
+        if offset < len(records) and records[offset] == DISCARDED:
+            paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
+            message = f"job {self._job.id} wrote files that are discarded, such as {paths}; list them in `outputs=`"
+            self._job._warn_once("discarded", message)
+        return outcomes
 
-    def _fail(self, item: int, error: Exception) -> None:
-        self._outcomes[item] = error
-        self._failed.add(item)
-
-    def _raised(self, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None) -> Exception:
+    def _raised(self, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None) -> BaseException:
         traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
         error = self._call_error(item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
         error.type_name, error.message, error.traceback = type_name, message, traceback
         error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
         error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
         with contextlib.suppress(Exception):
-            # A remote `SystemExit` or `KeyboardInterrupt` must not end this process.
-            if pickled is not None and isinstance(original := _pickling.load(pickled), Exception):
+            # Only where a process pool would can a remote `SystemExit` or `KeyboardInterrupt` end this process.
+            passed_on = BaseException if self._job._is_pool else Exception
+            if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
                 # A frozen dataclass refuses plain assignment.
                 BaseException.__setattr__(original, "__cause__", error)
                 return original
         return error
 
     def _call_error(self, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-        fixes = hints(row or _REMEDIES.get(cause, {}))
-        if not self._is_single and self._known_count != 1:
-            fixes.append(f'`hub.job("{self.id}").result(return_exceptions=True)` has the values of the other calls')
-        subject = "the call" if self._is_single else f"call {item}"
-        error = CallError(f"{subject} of job {self.id} {what}", cause, fixes, self.id)
+        job, fixes = self._job, hints(row or _REMEDIES.get(cause, {}))
+        if not (job._is_single or job._is_pool) and job._known_count != 1:
+            fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
+        subject, kind = (
+            "the call" if job._is_single else f"call {item}",
+            WorkerError if cause in _WORKER_CAUSES else CallError,
+        )
+        error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
         error.item = item
         return error
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pickle
+import sys
+import warnings
 from collections.abc import Iterable, Mapping
+from concurrent.futures.process import BrokenProcessPool
 from typing import Any
 
 
@@ -34,6 +38,10 @@ class ForgeError(Exception):
 
 class InvalidRequestError(ForgeError, ValueError):
     """An argument was rejected, or no agent could ever run the job."""
+
+
+class UnpicklableError(InvalidRequestError, pickle.PicklingError):
+    """A function, an argument or a shared value cannot be sent to a worker."""
 
 
 class AuthenticationError(ForgeError):
@@ -97,12 +105,24 @@ class CallError(JobFailedError):
     traceback: str | None = None
 
 
+class WorkerError(CallError, BrokenProcessPool):
+    """A call ended its worker, or its value cannot be unpickled. Unlike in a process pool, other calls go on."""
+
+
 class JobCancelledError(JobError):
     """The job was cancelled."""
 
 
 class ForgeWarning(UserWarning):
     """A problem with the input that was worked around, or a caveat about a result."""
+
+
+def warn(message: str) -> None:
+    """Issue a `ForgeWarning` that points at the user's own code."""
+    level, frame = 1, sys._getframe()
+    while frame.f_back and frame.f_globals.get("__package__") in (__package__, "cloudpickle"):
+        level, frame = level + 1, frame.f_back
+    warnings.warn(message, ForgeWarning, level)
 
 
 _BY_STATUS: dict[int, type[ForgeError]] = {

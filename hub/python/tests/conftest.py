@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from cluster import Cluster
+from lab import Lab
 
 import forge_hub
 from forge_hub._context import VARIABLES
@@ -34,7 +36,14 @@ def _no_saved_contexts() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def hub() -> Iterator[forge_hub.LocalClient]:
-    """A hub with one agent of two cores, shared by all tests."""
+    """A hub with one agent of two cores, which isolates calls as a cluster does. All tests share it."""
+    with forge_hub.local(slots=2, isolate=True) as client:
+        yield client
+
+
+@pytest.fixture(scope="session")
+def host() -> Iterator[forge_hub.LocalClient]:
+    """Like `hub`, but calls run as in a process pool."""
     with forge_hub.local(slots=2) as client:
         yield client
 
@@ -51,3 +60,22 @@ def cluster() -> Iterator[Cluster]:
             yield started
         finally:
             started.stop()
+
+
+@pytest.fixture(scope="session")
+def _lab() -> Iterator[Lab]:
+    with tempfile.TemporaryDirectory() as folder, Lab(Path(folder)) as started:
+        yield started
+
+
+@pytest.fixture
+def lab(_lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Lab:
+    """A team's hub as the current context, in an empty folder. The mark `needs` names programs or agents' software."""
+    for name in (name for mark in request.node.iter_markers("needs") for name in mark.args):
+        is_declared = any(known.startswith(f"{name}-") for known in _lab.software)
+        if not (is_declared or shutil.which(name, path=_lab.variables["PATH"])):
+            pytest.skip(f"this machine lacks {name}")
+    monkeypatch.chdir(tmp_path)
+    for name in ("FORGE_CONFIG_DIR", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, _lab.variables[name])
+    return _lab

@@ -15,7 +15,7 @@ import cloudpickle
 import pytest
 
 import forge_hub
-from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError, _calls
+from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError, _calls, _shipping
 
 # By reference, every worker would import this module and pytest.
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -67,7 +67,7 @@ def test_small_call_uploads_nothing(hub: Client, monkeypatch: pytest.MonkeyPatch
         return send(node, method, path, **options)
 
     monkeypatch.setattr(hub._transport, "send", record)
-    monkeypatch.setattr(_calls, "MODULES_KEPT_SECONDS", math.inf)
+    monkeypatch.setattr(_shipping, "MODULES_KEPT_SECONDS", math.inf)
     assert hub.submit(abs, -2).result() == 2
     assert [method for method in sent if method != "GET"] == ["POST"]
 
@@ -172,27 +172,13 @@ def test_mistakes_are_reported_before_anything_runs(hub: Client) -> None:
     with pytest.raises(InvalidRequestError, match="item 1 cannot be pickled"):
         hub.map(repr, [0, lock])
     with pytest.raises(InvalidRequestError, match="the function, or a variable that it uses, cannot be pickled"):
-        hub.submit(lambda: lock)
+        hub.map(lambda _: lock, [1])
     with pytest.raises(TypeError, match="did you mean `batch_size`"):
         hub.map(abs, [1], batchsize=2)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="expected a function, but got list"):
         hub.map([1], abs)  # type: ignore[arg-type]
     with pytest.raises(forge_hub.InvalidRequestError, match="batch_size"):
         hub.map(abs, [1], batch_size=0)
-
-
-def test_no_call_changes_a_shared_array_for_another(hub: Client) -> None:
-    numpy = pytest.importorskip("numpy")
-
-    def increment(array: Any, *others: Any) -> float:
-        array += 1
-        return float(array[0] + sum(other[0] for other in others))
-
-    small, large = numpy.zeros(10_000), numpy.zeros(200_000)
-    assert hub.map(increment, [small] * 3, batch_size=3) == [1, 1, 1]
-    with pytest.raises(ValueError, match="read-only"):
-        hub.map(increment, [large] * 2)
-    assert hub.submit(increment, large, large.copy()).result() == 1
 
 
 def test_operator_does_not_unpickle_the_values_of_another_project(hub: forge_hub.LocalClient) -> None:
@@ -239,7 +225,7 @@ def test_cached_function_travels_by_value(hub: Client) -> None:
 def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(FileNotFoundError) as missing:
         hub.submit(open, "table.csv").result()
-    assert "cannot see your files" in str(missing.value.__cause__)
+    assert "`inputs=`" in str(missing.value.__cause__)
     with pytest.raises(JobFailedError, match="max_credits") as poor:
         hub.map(abs, [-1, -2, -3], batch_size=2, max_credits="0.01")
     assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]

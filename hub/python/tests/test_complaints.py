@@ -41,7 +41,7 @@ def fleet() -> Iterator[Fleet]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # Under root, tasks run as another user, who has to reach their folders.
         folder.chmod(0o711)
-        hub = stack.enter_context(forge_hub.local(slots=1))
+        hub = stack.enter_context(forge_hub.local(slots=1, isolate=True))
         provider = hub.request("GET", "/v1/agents")["data"][0]["provider"]
         (folder / "wheels").mkdir()
         environment = _program.environment(str(folder / "config"))
@@ -165,6 +165,7 @@ def test_large_argument_reaches_each_agent_once(fleet: Fleet) -> None:
     assert (stored() - stored_before) / size == pytest.approx(1, abs=0.1)
 
 
+@pytest.mark.filterwarnings("ignore:.*exists on this machine")
 def test_own_module_travels_and_an_edit_arrives_with_the_next_call(
     hub: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

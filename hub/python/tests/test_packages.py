@@ -50,7 +50,7 @@ def offline(index: Path) -> Iterator[forge_hub.Client]:
         patch.setenv("UV_OFFLINE", "1")
         patch.setenv("UV_FIND_LINKS", str(index))
         try:
-            hub = forge_hub.local(slots=2)
+            hub = forge_hub.local(slots=2, isolate=True)
         finally:
             os.umask(umask)
     with hub:
@@ -94,7 +94,7 @@ def test_wheel_runs_only_in_the_sandbox_and_cannot_be_changed(offline: forge_hub
 
 def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path) -> None:
     (index / "escaped").unlink(missing_ok=True)
-    with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's packages.*unbuilt.*wheels"):
+    with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's software.*unbuilt.*wheels"):
         offline.map(abs, range(10), packages=["unbuilt"])
     assert not (index / "escaped").exists()
 

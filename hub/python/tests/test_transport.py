@@ -121,12 +121,12 @@ def test_download_resumes_and_is_verified(client: forge_hub.Client, proxy: Proxy
     digest = _blobs.upload(client._transport, [data])
     proxy.faults = ["corrupt"]
     with pytest.raises(forge_hub.ForgeError, match="checksum mismatch"):
-        _blobs.save_blob(client._transport, digest, tmp_path / "file")
+        _blobs.save(client._transport, f"/v1/blobs/{digest}", digest, tmp_path / "file")
     assert list(tmp_path.iterdir()) == []
 
     proxy.requests.clear()
     proxy.faults = ["", "cut response"]
-    _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    _blobs.save(client._transport, f"/v1/blobs/{digest}", digest, tmp_path / "file")
     assert len({headers["Range"] for _, headers in proxy.requests}) == len(proxy.requests) == (18 if far else 3)
     assert (tmp_path / "file").read_bytes() == data
 
@@ -142,9 +142,9 @@ def test_download_resumes_after_ctrl_c(
     with monkeypatch.context() as patch:
         patch.setattr("forge_hub._progress.Bar.show", interrupt)
         with pytest.raises(KeyboardInterrupt):
-            _blobs.save_blob(client._transport, digest, tmp_path / "file")
+            _blobs.save(client._transport, f"/v1/blobs/{digest}", digest, tmp_path / "file")
     proxy.requests.clear()
-    _blobs.save_blob(client._transport, digest, tmp_path / "file")
+    _blobs.save(client._transport, f"/v1/blobs/{digest}", digest, tmp_path / "file")
     assert not any(headers["Range"].startswith("bytes=0-") for _, headers in proxy.requests)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [data]
 

@@ -52,7 +52,11 @@ impl JobCache {
         let terms = |world: &World| {
             let (work, job, task) = (world.scheduler.work(lease.job)?, world.jobs.get(lease.job)?, lease.shard);
             let stage = job.stage_of(task)?;
-            let needed = stage.demand.consent.as_ref().filter(|needed| !needed.secrets.is_empty());
+            let needed = stage
+                .demand
+                .consent
+                .as_ref()
+                .filter(|needed| !(needed.secrets.is_empty() && needed.volumes.is_empty()));
             Some(TaskTerms {
                 submitter: stage.submitter,
                 project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),

@@ -133,7 +133,14 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
         .chain(&mut reported.software)
         .chain(&mut reported.kinds)
         .chain(&mut reported.commands.projects)
-        .chain(reported.commands.secrets.iter_mut().flat_map(|(project, name)| [project, name]));
+        .chain(
+            reported
+                .commands
+                .secrets
+                .iter_mut()
+                .chain(&mut reported.commands.volumes)
+                .flat_map(|(project, name)| [project, name]),
+        );
     texts.for_each(|text| *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " "));
     // Video results are only compared between agents with the same ffmpeg build, so an agent that reports no build
     // could never be spot-checked.

@@ -73,7 +73,7 @@ pub enum NodeError {
     DataDir(#[from] DataDirError),
     #[error("failed to open the log in {dir}")]
     Log { dir: PathBuf, source: OpenError },
-    #[error("failed to open the database of retired jobs")]
+    #[error("{}", if .0.kind() == io::ErrorKind::ResourceBusy { "a node is already running with this data directory" } else { "failed to open the database of retired jobs" })]
     Retired(#[source] io::Error),
     #[error("failed to start the log thread")]
     Thread(#[source] io::Error),

@@ -3,7 +3,7 @@
 use super::{Planner, inputs, plan, reduce};
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
-use crate::storage::blobs::View;
+use crate::storage::blobs::{BlobStore, View};
 use forge_api::text;
 use forge_event::*;
 use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, MemoryCause};
@@ -17,8 +17,10 @@ const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "u
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub hub: &'a Hub,
-    meter: &'a Meter,
-    blobs: &'a dyn Blobs,
+    pub meter: &'a Meter,
+    pub blobs: &'a dyn Blobs,
+    pub store: &'a BlobStore,
+    pub runtime: &'a Handle,
 }
 
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
@@ -49,7 +51,7 @@ async fn try_run(
     let work = move |meter: &Meter| {
         let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(effect.job()));
         let blobs = meter.watch(&view);
-        let context = Context { hub: &hub, meter, blobs: &blobs };
+        let context = Context { hub: &hub, meter, blobs: &blobs, store: &store, runtime: &runtime };
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
             EffectId::Reduce { job, version } => reduce::run(context, job, version, try_number),
@@ -63,7 +65,7 @@ async fn try_run(
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is
 /// due.
 pub(super) fn with_adapter<R>(
-    Context { hub, meter, blobs }: Context<'_>,
+    Context { hub, meter, blobs, .. }: Context<'_>,
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {

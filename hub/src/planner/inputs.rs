@@ -4,13 +4,13 @@
 use super::Planner;
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
-use crate::job_files::{self, SucceededJob};
+use crate::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
-use forge_projections::adapter::{Blobs, Fault, MemoryCause, TreeEntry};
-use forge_projections::{Command, CommandError};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
+use forge_projections::{Command, CommandError, Rejection};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -21,7 +21,7 @@ const DOCUMENT_NAME: &str = "result.json";
 const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on jobs with fewer output files" };
 
 /// Records the files in the manifest of a job, if it has one, and those of its dependencies, once they have all
-/// succeeded. Call it before planning the first stage.
+/// finished. Call it before planning the first stage.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -47,8 +47,10 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         let is_held = |digest: &Digest| {
             reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
         };
-        let provided =
-            provided_files(&reader, &after, &blobs)?.into_iter().filter_map(|file| Some(file.stored()?.digest));
+        let provided = provided_files(&reader, &after, &blobs)?
+            .into_iter()
+            .flatten()
+            .filter_map(|file| Some(file.stored()?.digest));
         Ok(provided.filter(is_held).chain(listed.into_iter().flatten()).collect())
     };
     let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await??;
@@ -61,26 +63,55 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         }
         let fact = JobInputsListed { job, digests, is_complete: false };
         // The planner drops this future when the job or the term ends.
-        while let Err(error) = hub.command_as_leader(Command::Fact(fact.clone().into())).await {
-            if let CommandError::Rejected(rejection) = error {
-                return Err(Fault::new("blob-missing", rejection.to_string()).into());
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        commit(&hub, fact.into()).await.map_err(|rejection| Fault::new("blob-missing", rejection.to_string()))?;
     }
     Ok(())
 }
 
-/// Returns the output files of dependencies that have succeeded, each under its dependency's folder.
+/// Proposes a fact until it is committed or rejected.
+pub(super) async fn commit(hub: &Hub, fact: Fact) -> Result<(), Rejection> {
+    loop {
+        match hub.command_as_leader(Command::Fact(fact.clone())).await {
+            Ok(_) => return Ok(()),
+            Err(CommandError::Rejected(rejection)) => return Err(rejection),
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Plans the tasks of a submission, with the files and the values that earlier jobs provide.
 ///
 /// # Errors
-/// A failure that becomes the dependent job's `error`.
-pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, EffectFailure> {
-    let (mut files, mut bytes) = (Vec::new(), 0);
+/// A failure that becomes the job's `error`.
+pub fn plan_tasks(
+    hub: &Hub,
+    adapter: &dyn TaskAdapter,
+    submitted: &JobSubmitted,
+    blobs: &dyn Blobs,
+) -> Result<Plan, EffectFailure> {
+    let mut files = provided_files(hub, &submitted.after, blobs)?;
+    for id in adapter.argument_jobs(&submitted.spec) {
+        let is_alike = |other: &FinishedJob| {
+            other.job.result.is_some()
+                && (other.job.project(), &other.job.submitted.kind) == (submitted.project, &submitted.kind)
+        };
+        let detail = || format!("the argument {id} is not a Python job of this project that has succeeded");
+        let argument =
+            FinishedJob::read(hub, id)?.filter(is_alike).ok_or_else(|| Fault::new("unknown-job", detail()))?;
+        files.push(vec![argument.store_values(hub, blobs)?]);
+    }
+    Ok(adapter.plan_with_files(&submitted.spec, files, blobs)?)
+}
+
+/// Returns the output files of each dependency, under its folder.
+fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<Vec<TreeEntry>>, EffectFailure> {
+    let (mut trees, mut count, mut bytes) = (Vec::new(), 0, 0);
     for (id, folder) in after.iter().filter_map(|dependency| Some((dependency.job, dependency.folder.as_ref()?))) {
-        let dependency = SucceededJob::read(hub, id)?.ok_or(EffectFailure::DependencyDeleted(id))?;
+        let dependency = FinishedJob::read(hub, id)?.ok_or(EffectFailure::DependencyDeleted(id))?;
+        let mut files = Vec::new();
         let mut add = |mut file: TreeEntry| {
-            if files.len() == TREE_ENTRIES_MAX {
+            count += 1;
+            if count > TREE_ENTRIES_MAX {
                 return Err(EffectFailure::TooManyInputs { dependency: id, limit: TREE_ENTRIES_MAX as u64 });
             }
             if folder != "." {
@@ -99,6 +130,7 @@ pub fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Res
             };
             add(TreeEntry::of_blob(DOCUMENT_NAME.into(), digest, bytes))?;
         }
+        trees.push(files);
     }
-    Ok(files)
+    Ok(trees)
 }

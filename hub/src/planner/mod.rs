@@ -6,9 +6,10 @@ mod machine;
 mod outputs;
 mod plan;
 mod reduce;
+mod reuse;
 mod task;
 
-pub(crate) use inputs::provided_files;
+pub(crate) use inputs::plan_tasks;
 
 use crate::budget::Budget;
 use crate::handle::Hub;

@@ -1,7 +1,7 @@
 //! Splits the next stage of a job into shards.
 
 use super::effect::{Context, with_adapter};
-use super::inputs::provided_files;
+use super::inputs::plan_tasks;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Plan, PlanHints};
@@ -17,18 +17,13 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
     // `with_adapter` reports an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();
     let hints = PlanHints { shard_cells, slots };
-    let after = context.hub.read(|w| w.jobs.get(job).filter(|_| stage == 0).map(|job| job.submitted.after.clone()));
-    let plan = with_adapter(context, job, |adapter, past, blobs| {
-        Ok(match adapter.tasks() {
-            None => adapter.plan(past, hints, blobs),
-            Some(tasks) => tasks.plan_with_files(
-                past.spec,
-                &provided_files(context.hub, after.as_deref().unwrap_or_default(), blobs)?,
-                blobs,
-            ),
-        }?)
+    let submitted = context.hub.read(|w| w.jobs.get(job).map(|job| job.submitted.clone()));
+    let plan = with_adapter(context, job, |adapter, past, blobs| match adapter.tasks().zip(submitted) {
+        None => Ok(adapter.plan(past, hints, blobs)?),
+        Some((tasks, submitted)) => plan_tasks(context.hub, tasks, &submitted, blobs),
     })?;
     let shards = shards(&plan, first)?;
+    super::reuse::record(context, job, &plan)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())
 }

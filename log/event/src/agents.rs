@@ -95,6 +95,8 @@ pub struct CommandConsent {
     pub unconfined: bool,
     /// The secrets that the owner provides, each as an entry of `projects` and a name. Sorted and deduplicated.
     pub secrets: Vec<(String, String)>,
+    /// The same for volumes. A writable one is listed both as `NAME` and as `NAME:rw`.
+    pub volumes: Vec<(String, String)>,
 }
 
 impl CommandConsent {
@@ -103,11 +105,16 @@ impl CommandConsent {
         self.projects.iter().any(|entry| CommandConsent::is_entry_for(entry, project, name))
     }
 
-    /// Returns whether the owner provides a secret for the project with this ID and name.
-    pub fn provides(&self, secret: &str, project: ProjectId, name: &str) -> bool {
-        self.secrets
-            .iter()
-            .any(|(entry, provided)| provided == secret && CommandConsent::is_entry_for(entry, project, name))
+    /// Returns those of the `wanted` secrets or volumes that are not `offered` to the project with this ID and name.
+    pub fn missing<'a>(
+        wanted: &'a [String],
+        offered: &'a [(String, String)],
+        project: ProjectId,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a String> {
+        wanted.iter().filter(move |wanted| {
+            !offered.iter().any(|(entry, known)| known == *wanted && CommandConsent::is_entry_for(entry, project, name))
+        })
     }
 
     /// Returns whether an entry of `projects` means the project with this ID and name.

@@ -177,6 +177,7 @@ events! {
     AttemptsObserved Fact "attempts.observed",
     AttemptSalvaged Fact "attempt.salvaged" (job),
     ResultsDoubted Decision "results.doubted" (job),
+    TasksReused Fact "tasks.reused" boxed (job),
 }
 
 impl Event {
@@ -192,6 +193,7 @@ impl Event {
             Event::ShardSkipped(e) => e.shards.is_canonical(),
             Event::TasksCancelRequested(e) => e.tasks.is_canonical(),
             Event::TasksCancelled(e) => e.tasks.is_canonical(),
+            Event::TasksReused(e) => e.changes.iter().all(|changed| changed.tasks.is_canonical()),
             Event::LeaseExpired(e) => e.shards.is_canonical(),
             Event::LeaseRevoked(e) => e.shards.is_canonical(),
             Event::ResultAccepted(e) => e.shards.is_canonical(),

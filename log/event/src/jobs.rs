@@ -53,15 +53,19 @@ pub enum Verify {
     Quorum { copies: u8, agree: u8 },
 }
 
-/// An earlier job of the same project that has to succeed before a job is planned.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+/// An earlier job of the same project that has to finish before a job is planned.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Dependency {
     pub job: JobId,
     /// Where the dependent job finds this one's output files, or `None` if it only waits.
     pub folder: Option<String>,
-    /// Whether the submitting node saw that the job belongs to the project and has succeeded. Admission relies on this
-    /// if the job has retired.
-    pub has_succeeded: bool,
+    /// Whether the job may also fail or be cancelled. It then provides the files of the tasks that have succeeded.
+    pub accepts_failure: bool,
+    /// Whether the submitting node saw that the job belongs to the project and has ended as required. Admission relies on
+    /// this if the job has retired.
+    pub is_met: bool,
+    /// Whether tasks take over this job's results instead of running, unless they have changed.
+    pub is_reused: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]

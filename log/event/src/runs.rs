@@ -81,6 +81,19 @@ impl Runs {
         }
     }
 
+    /// Returns the other shards of `all`, which has to include these.
+    pub fn complement(&self, all: Run) -> Runs {
+        let starts = [all.first].into_iter().chain(self.0.iter().map(|run| run.last + 1));
+        let ends = self.0.iter().map(|run| run.first).chain([all.last + 1]);
+        Runs(
+            starts
+                .zip(ends)
+                .filter(|(first, end)| first < end)
+                .map(|(first, end)| Run { first, last: end - 1 })
+                .collect(),
+        )
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,6 +1,7 @@
 //! Events about tasks, which are the rows or calls of a client's own program.
 
 use crate::{AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Runs, ShardIndex, named};
+use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -79,4 +80,70 @@ pub struct TasksCancelRequested {
 pub struct TasksCancelled {
     pub job: JobId,
     pub tasks: Runs,
+}
+
+/// Part of what a job takes over from the dependency that it [reuses](crate::Dependency::is_reused). All parts precede
+/// its plan.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct TasksReused {
+    pub job: JobId,
+    /// Counts from 0, so that a new leader can go on where the last one stopped.
+    pub part: u32,
+    /// The digests and sizes of logs and outputs, which the job now has as if its own tasks had uploaded them.
+    pub blobs: Vec<(Digest, u64)>,
+    /// In ascending order, across all parts.
+    pub tasks: Vec<ReusedTask>,
+    /// In the last part: why the other tasks have to run.
+    pub changes: Vec<ChangedTasks>,
+}
+
+impl TasksReused {
+    /// Maximum number of separate ranges that a job's reused tasks form.
+    pub const RUNS_MAX: usize = 16_384;
+    /// Maximum number of `changes`, and of runs in each of them.
+    pub const CHANGES_MAX: usize = 32;
+}
+
+/// A task that has the result of an earlier job's.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ReusedTask {
+    pub task: ShardIndex,
+    /// The attempt that has the result in the earlier job.
+    pub from: LeaseId,
+    pub agent: AgentId,
+    pub result: Vec<u8>,
+}
+
+/// Tasks that cannot be reused, for the same reason.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ChangedTasks {
+    pub change: TaskChange,
+    /// For [`TaskChange::Input`], the first path that differs. `None` if the tasks have too many different ones.
+    pub path: Option<String>,
+    pub count: u32,
+    /// The first of them.
+    pub tasks: Runs,
+}
+
+named! {
+    /// Why a task cannot have the result of the earlier task with the same parameters.
+    pub enum TaskChange {
+        /// There is no such task.
+        New = "new",
+        NotSucceeded = "not_succeeded",
+        Command = "command",
+        Software = "software",
+        Variables = "variables",
+        Input = "input",
+        Outputs = "outputs",
+        /// Its cores, GPUs, secrets, volumes or network.
+        Resources = "resources",
+        Seed = "seed",
+        /// Its position in the job, which its program reads.
+        Number = "number",
+        /// What the earlier task ran has been deleted, or is private to another API key.
+        Unknown = "unknown",
+        /// See [`TasksReused::RUNS_MAX`].
+        Scattered = "scattered",
+    }
 }

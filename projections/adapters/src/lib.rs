@@ -110,7 +110,10 @@ pub fn tasks_of(job: &forge_projections::jobs::Job) -> Option<command::TaskList>
             .iter()
             .map(|stage| Tasks::of(stage.spec(&job.submitted), &stage.plan_body))
             .collect::<Option<_>>()?,
-        python::KIND => alloc::vec![Tasks::numbered(job.shard_count, "item")],
+        python::KIND => {
+            let spec: python::Spec = serde_json::from_slice(&job.submitted.spec).ok()?;
+            alloc::vec![spec.tasks(job.shard_count).ok()?]
+        }
         _ => return None,
     };
     Some(TaskList::new(plans, job.submitted.is_open))

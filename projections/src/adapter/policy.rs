@@ -59,6 +59,8 @@ pub struct Consent {
     pub network: bool,
     /// The names of the secrets that the owner has to provide.
     pub secrets: Vec<String>,
+    /// The same for volumes, with `:rw` after those that have to be writable.
+    pub volumes: Vec<String>,
 }
 
 /// How long a metered shard may run, and so be charged for.

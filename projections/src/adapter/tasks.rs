@@ -4,7 +4,7 @@
 use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, TaskNeeds, TreeEntry};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs, ShardIndex};
+use forge_event::{Digest, DurationMs, JobId, ShardIndex};
 
 /// A kind whose results are kept as a table, with a [`TaskRow`](crate::TaskRow) for each task.
 pub trait TaskAdapter: Adapter {
@@ -13,11 +13,16 @@ pub trait TaskAdapter: Adapter {
         false
     }
 
-    /// Like [`Adapter::plan`], for a job whose dependencies provide `files`. The job holds their blobs.
+    /// Returns the jobs whose values a spec's tasks read. Each provides them as one file, in this order.
+    fn argument_jobs(&self, _spec: &[u8]) -> Vec<JobId> {
+        Vec::new()
+    }
+
+    /// Like [`Adapter::plan`], for a job whose dependencies each provide a tree of files. The job holds their blobs.
     ///
     /// # Errors
     /// The job fails with this fault.
-    fn plan_with_files(&self, spec: &[u8], _files: &[TreeEntry], blobs: &dyn Blobs) -> Result<Plan, Fault> {
+    fn plan_with_files(&self, spec: &[u8], _trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         self.plan(&JobProgress::new(spec), PlanHints::default(), blobs)
     }
 

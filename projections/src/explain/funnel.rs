@@ -83,6 +83,7 @@ impl Explainer<'_> {
             Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
             Test::Lacks(Refusal::Owner | Refusal::Project) => "consent".into(),
             Test::Lacks(Refusal::Secret) => "secrets".into(),
+            Test::Lacks(Refusal::Volume) => "volumes".into(),
             Test::Lacks(Refusal::Network) => "network".into(),
             Test::Lacks(Refusal::Quarantine) => "trust".into(),
         })

@@ -82,9 +82,10 @@ impl Explainer<'_> {
         });
         let more = job.awaited.len().checked_sub(NAMED_DEPENDENCIES_MAX).filter(|count| *count > 0);
         let parts: Vec<String> = named.chain(more.map(|count| format!("{count} more"))).collect();
+        let verb = if job.submitted.after.iter().any(|after| after.accepts_failure) { "finish" } else { "succeed" };
         match parts.split_last() {
-            Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to succeed", others.join(", ")),
-            _ => format!("Waiting for {} to succeed", parts.concat()),
+            Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to {verb}", others.join(", ")),
+            _ => format!("Waiting for {} to {verb}", parts.concat()),
         }
     }
 
@@ -149,7 +150,11 @@ impl Explainer<'_> {
                 let mut why = Why::new(Reason::WaitingForCredits, since, headline);
                 let (project, has_next_stage) = (job.project(), job.has_next_stage());
                 let missing = self.missing_credits(id, job);
-                why.suggestions.extend(missing.map(|amount| Remedy::AddCredits { project, amount, has_next_stage }));
+                why.suggestions.extend(missing.map(|amount| Remedy::AddCredits {
+                    project: self.0.tenants[project].name.clone(),
+                    amount,
+                    has_next_stage,
+                }));
                 why.suggestions.extend(self.higher_limit(id, job));
                 why
             }

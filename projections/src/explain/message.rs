@@ -18,13 +18,13 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::Dependency { job, was_cancelled: true } => format!("dependency {job} was cancelled"),
         Failure::Dependency { job, .. } => format!("dependency {job} failed"),
         Failure::NoPrice(kind) => format!("no price is set for kind `{kind}`"),
-        Failure::Credits { project, expense, cost, limit } => of_credits(*project, *expense, *cost, *limit),
-        Failure::AccumulatorQuota { project, bytes, quota, others } => {
+        Failure::Credits { expense, cost, limit, .. } => of_credits(*expense, *cost, *limit),
+        Failure::AccumulatorQuota { bytes, quota, others, .. } => {
             let why = match others {
                 Some(others) => {
-                    format!("but other jobs have reserved {others} of the {quota} bytes of project {project}")
+                    format!("but other jobs have reserved {others} of the {quota} bytes of the project")
                 }
-                None => format!("which exceeds the quota of project {project} ({quota} bytes)"),
+                None => format!("which exceeds the quota of the project ({quota} bytes)"),
             };
             format!("the job needs up to {bytes} bytes of accumulator memory, {why}")
         }
@@ -70,15 +70,15 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
     }
 }
 
-fn of_credits(id: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit) -> String {
+fn of_credits(expense: Expense, cost: Credits, limit: CreditLimit) -> String {
     let why = match limit {
         CreditLimit::Job { max, spent: Credits(0) } => format!("limits.max_credits is {max}"),
         CreditLimit::Job { max, spent } => format!("limits.max_credits is {max} and {spent} are spent"),
         CreditLimit::Balance { available, reserved } => {
-            format!("project {id} has only {available} available ({reserved} reserved)")
+            format!("the project has only {available} available ({reserved} reserved)")
         }
-        CreditLimit::Daily(limit) => format!("project {id} is limited to {limit} per day"),
-        CreditLimit::Today(left) => format!("project {id} may spend only {left} more today (UTC)"),
+        CreditLimit::Daily(limit) => format!("the project is limited to {limit} per day"),
+        CreditLimit::Today(left) => format!("the project may spend only {left} more today (UTC)"),
         CreditLimit::Quota { max, reserved } => format!("the project's quota is {max} and {reserved} are reserved"),
     };
     match expense {

@@ -7,6 +7,7 @@ mod agent;
 mod funnel;
 mod job;
 pub mod message;
+pub mod reuse;
 mod shard;
 mod suggestions;
 mod waiting;
@@ -34,7 +35,7 @@ named! {
     pub enum Reason {
         /// The job's next stage has not been split into shards yet.
         Planning = "planning",
-        /// Some of the jobs that this one runs after have not succeeded yet.
+        /// Some of the jobs that this one runs after have not finished yet.
         WaitingForDependencies = "waiting-for-dependencies",
         /// The project cannot currently pay for the job.
         WaitingForCredits = "waiting-for-credits",

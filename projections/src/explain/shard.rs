@@ -216,7 +216,8 @@ impl Explainer<'_> {
             Reason::NoAgents => Some(Remedy::InviteAgent),
             // The next higher priority doubles the job's share within its project.
             Reason::BehindOtherJobs if work.priority < 9 => Some(Remedy::RaisePriority(id.job, work.priority + 1)),
-            Reason::ProjectLimit => quota.map(|max| Remedy::RaiseShardQuota(project, max.max(1).saturating_mul(2))),
+            Reason::ProjectLimit => quota
+                .map(|max| Remedy::RaiseShardQuota(self.0.tenants[project].name.clone(), max.max(1).saturating_mul(2))),
             _ => None,
         });
         why.funnel = funnel.steps;
@@ -226,7 +227,8 @@ impl Explainer<'_> {
 
     fn why_limited(&self, project: ProjectId, unit: &str) -> (Reason, String) {
         let started = self.jobs.load(project).started_count;
-        let headline = format!("Project {project} has reached its quota of {started} running {unit}s");
+        let headline =
+            format!("Project `{}` has reached its quota of {started} running {unit}s", self.tenants[project].name);
         (Reason::ProjectLimit, headline)
     }
 

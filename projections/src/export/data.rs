@@ -265,6 +265,13 @@ event_data! { |e, cx|
         count: u32, spec: Value = serde_json::from_slice(&e.spec).unwrap_or_default(), plan_body: String = hex(&e.plan_body),
     }
     TasksCancelRequested "tasks.cancel_requested" { tasks: Runs }
+    TasksReused "tasks.reused" {
+        part: u32,
+        blobs: Vec<Digest> = e.blobs.iter().map(|(digest, _)| *digest).collect(),
+        tasks: Runs = Runs::unsorted(e.tasks.iter().map(|reused| reused.task).collect()),
+        from: Vec<String> = e.tasks.iter().map(|reused| reused.from.to_string()).collect(),
+        changes: Vec<String> = e.changes.iter().map(crate::explain::reuse::line).collect(),
+    }
     TasksCancelled "tasks.cancelled" { tasks: Runs }
     AttemptsObserved "attempts.observed" { epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect() }
     AttemptSalvaged "attempt.salvaged" {

@@ -28,8 +28,8 @@ fn amount(limit: JobLimit, amount: Option<u128>) -> Value {
 }
 
 /// Renders one of a submission's dependencies.
-pub(super) fn dependency(Dependency { job, folder, has_succeeded }: &Dependency) -> Value {
-    json!({"folder": folder, "has_succeeded": has_succeeded, "job": format!("{job}")})
+pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, is_reused }: &Dependency) -> Value {
+    json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "is_reused": is_reused, "job": format!("{job}")})
 }
 
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.

@@ -146,7 +146,9 @@ impl Jobs {
         let submitted = self[id].submitted.clone();
         self.dependencies.remove(id, &submitted.after);
         for dependent in self.dependencies.dependents(id).collect::<Vec<_>>() {
-            if state == JobState::Succeeded {
+            let accepts_failure =
+                || self[dependent].submitted.after.iter().any(|after| after.job == id && after.accepts_failure);
+            if state == JobState::Succeeded || accepts_failure() {
                 self.update(dependent, |job| {
                     job.awaited = job.awaited.iter().copied().filter(|job| *job != id).collect()
                 });
@@ -206,12 +208,25 @@ impl Jobs {
         self.end_effect(id);
         self.update(id, |job| {
             job.shard_count += stage.shards.count();
+            if let Some(reuse) = &job.submitted.reuses {
+                Arc::make_mut(&mut job.reused).tasks = reuse.pending.complement(stage.shards);
+            }
             job.stages.push(stage);
             if let reused @ 1.. = job.reused_task_count() {
                 (job.accepted_count, job.folded_count, job.succeeded_task_count) = (reused, reused, reused);
             }
         });
         self.set_unfunded(id, true);
+    }
+
+    /// Records a part of the reused tasks, and returns the sequence number for the row of the first.
+    pub(crate) fn reuse_tasks(&mut self, e: &TasksReused) -> u64 {
+        let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
+        e.tasks.iter().for_each(|one| reused.tasks.push(one.task));
+        reused.changes.clone_from(&e.changes);
+        reused.part_count += 1;
+        self.row_count += e.tasks.len() as u64;
+        self.row_count + 1 - e.tasks.len() as u64
     }
 
     pub(crate) fn add_tasks(&mut self, id: JobId, stage: Stage) {

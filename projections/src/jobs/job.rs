@@ -142,6 +142,7 @@ pub struct Job {
     pub submitted: Arc<JobSubmitted>,
     /// The name that each of `submitted.inputs` had at submission.
     pub input_names: Arc<[Option<Arc<str>>]>,
+    pub reused: Arc<Reused>,
     pub by: RequestOrigin,
     /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
     pub is_reproducible: bool,
@@ -165,7 +166,7 @@ pub struct Job {
     pub state: JobState,
     /// The event that paused the job, while it is open and paused.
     pub paused: Option<EventIndex>,
-    /// The dependencies that have not succeeded, in the order of `submitted.after`. It is not planned while there are any.
+    /// The dependencies that are not met, in the order of `submitted.after`. It is not planned while there are any.
     pub awaited: Arc<[JobId]>,
     /// Whether [`EffectId::List`] has yet to read its manifest.
     pub needs_listing: bool,
@@ -210,6 +211,15 @@ pub struct Job {
     pub expected_accumulator_bytes: u64,
 }
 
+/// What a job takes over from the job that it retries or reuses. It is complete once the job has been planned.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Reused {
+    pub tasks: Runs,
+    /// The number of `tasks.reused` events so far.
+    pub part_count: u32,
+    pub changes: Vec<ChangedTasks>,
+}
+
 impl Job {
     pub fn project(&self) -> ProjectId {
         self.submitted.project
@@ -248,7 +258,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the job is open and some of its dependencies have not succeeded yet.
+    /// Returns whether the job is open and some of its dependencies are not met yet.
     pub fn is_awaiting_dependencies(&self) -> bool {
         self.ended.is_none() && !self.awaited.is_empty()
     }
@@ -260,7 +270,12 @@ impl Job {
 
     /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
     pub fn reused_task_count(&self) -> u64 {
-        self.submitted.reuses.as_ref().map_or(0, |reuse| self.shard_count.saturating_sub(reuse.pending.count()))
+        self.reused.tasks.count().min(self.shard_count)
+    }
+
+    /// Returns the job with whose tasks this one's are compared.
+    pub fn reused_dependency(&self) -> Option<JobId> {
+        self.submitted.after.iter().find(|after| after.is_reused).map(|after| after.job)
     }
 
     /// Returns whether the job's first stage is known to be its only one.

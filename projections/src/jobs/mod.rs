@@ -9,7 +9,7 @@ mod task_times;
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
 pub(crate) use job::BoundStage;
-pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
+pub use job::{Hold, Job, JobResult, JobState, Reused, RunningEffect, Stage};
 pub use rows::{EndedAttempt, RowOutcome, TaskRow};
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;

@@ -91,6 +91,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::AttemptLogged(e) => results::admit::attempt_log(world, e),
 
         Event::TasksAdded(e) => tasks::additions::admit(world, by, e, adapters),
+        Event::TasksReused(e) => tasks::reuse::admit_part(world, e),
         Event::TasksCancelRequested(e) => tasks::cancel::admit(world, by, e),
         Event::AttemptsObserved(e) => tasks::phases::admit(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::admit_salvage(world, e),

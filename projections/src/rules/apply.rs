@@ -121,6 +121,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 
         Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
+        Event::TasksReused(e) => tasks::reuse::apply_part(world, e),
         Event::TasksCancelRequested(e) => {
             e.tasks.iter().for_each(|task| world.scheduler.request_cancellation(e.job, task, now.index))
         }

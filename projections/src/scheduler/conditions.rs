@@ -40,6 +40,9 @@ impl Workers {
             if !needed.secrets.is_empty() {
                 add("providing the secrets", Refusal::Secret);
             }
+            if !needed.volumes.is_empty() {
+                add("providing the volumes", Refusal::Volume);
+            }
             add("not quarantined", Refusal::Quarantine);
         }
         if let Some(name) = kind.as_ref().filter(|_| self.classes().any(|class| !class.kinds.is_empty())) {

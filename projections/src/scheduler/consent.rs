@@ -21,6 +21,8 @@ pub enum Refusal {
     Network,
     /// The tasks need a secret that the owner does not provide for the project.
     Secret,
+    /// The same for a volume.
+    Volume,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,
 }
@@ -46,11 +48,8 @@ impl Workers {
                 Some(Refusal::Project)
             }
             Some((_, given)) if needed.network && !given.network => Some(Refusal::Network),
-            Some((_, given)) => needed
-                .secrets
-                .iter()
-                .any(|secret| !given.provides(secret, needed.project, &needed.project_name))
-                .then_some(Refusal::Secret),
+            Some((_, given)) if needed.missing_secrets(given).next().is_some() => Some(Refusal::Secret),
+            Some((_, given)) => needed.missing_volumes(given).next().map(|_| Refusal::Volume),
         }
     }
 

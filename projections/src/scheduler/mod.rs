@@ -1,6 +1,6 @@
 //! The scheduler: which shards are waiting, who holds which lease, and who is served next.
 //!
-//! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
+//! [`fair_share`] orders projects, people and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
 //! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
 //! at stragglers. [`classes`] and [`consent`] decide which agents can and may run a shard.
 //! [`tasks`], [`batches`] and [`attempts`] have what is specific to jobs with tasks.
@@ -45,7 +45,7 @@ use crate::digest::impl_root;
 use crate::jobs::Job;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
-use fair_share::{FairShare, Queue};
+use fair_share::{FairShare, Owner, Queue};
 use forge_event::*;
 use placement::Locality;
 use retry::{AVOID_TIME, remember};
@@ -79,6 +79,7 @@ impl UnassignedRun {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct JobWork {
     pub project: ProjectId,
+    owner: Owner,
     /// The number of the demand of the job's next shard. Jobs with the same shape compete for the same agents.
     pub shape: u32,
     pub priority: u8,
@@ -155,7 +156,7 @@ impl JobWork {
     }
 
     fn queue(&self) -> Queue {
-        (self.shape, self.project)
+        (self.shape, self.project, self.owner)
     }
 }
 
@@ -262,9 +263,10 @@ impl Scheduler {
         self.locality.forget_agent(agent);
     }
 
-    /// Starts tracking an admitted job. `input_bytes` is the total size of its input blobs.
-    pub(crate) fn add_job(&mut self, id: JobId, job: &Job) {
+    /// Starts tracking an admitted job.
+    pub(crate) fn add_job(&mut self, id: JobId, job: &Job, owner: &str) {
         let work = JobWork {
+            owner: Owner::named(owner),
             project: job.project(),
             shape: self.shapes.acquire(job.demand(0).into_owned()),
             priority: job.submitted.priority,
@@ -413,7 +415,7 @@ impl Scheduler {
         self.fair_share.set_throttled(project, is_throttled, self.shapes.len());
     }
 
-    /// Charges `work`, in micro-credits, to the fair shares of a job and of its project.
+    /// Charges `work`, in micro-credits, to the fair shares of a job, its owner and its project.
     pub(crate) fn charge(&mut self, id: JobId, work: u128, project_weight: u16) {
         let job = self.work.get(&id).expect("only shards of open jobs are assigned");
         self.fair_share.charge(job.queue(), (id, job.priority), project_weight, work, self.shapes.len());

@@ -135,12 +135,12 @@ impl Scheduler {
         &self.tasks
     }
 
-    /// Queues those of `all` tasks of a job that are `pending`. The others have succeeded in an earlier job.
-    pub(crate) fn queue_pending_tasks(&mut self, id: JobId, job: &Job, all: Run, pending: &Runs, origin: EventIndex) {
-        let accepted = &mut self.work_mut(id).accepted;
-        accepted.insert(all);
-        accepted.remove_all(pending);
-        self.queue_shards(id, job, &pending.0, origin);
+    /// Queues `all` shards of a job's first stage, except the tasks that it has taken over from an earlier job.
+    pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
+        for run in &job.reused.tasks.0 {
+            self.work_mut(id).accepted.insert(*run);
+        }
+        self.queue_shards(id, job, &job.reused.tasks.complement(all).0, origin);
     }
 
     /// Records that a task has to run again. It counts as accepted until it is requeued.

@@ -137,10 +137,10 @@ impl Tenants {
         let fits = e.bytes <= bytes_max.saturating_sub(used.bytes) && used.count < count_max;
         ensure(fits, || Rejection::QuotaExceeded {
             detail: alloc::format!(
-                "a blob of {} bytes would exceed the quota of project {}: {} of {bytes_max} bytes and {} of {count_max} \
+                "a blob of {} bytes would exceed the quota of project `{}`: {} of {bytes_max} bytes and {} of {count_max} \
                  blobs are in use",
                 e.bytes,
-                e.project,
+                project.name,
                 used.bytes,
                 used.count,
             ),

@@ -130,6 +130,11 @@ impl Tenants {
         self.keys.get(&id)
     }
 
+    /// Returns the person who owns the jobs of a key. That is its label, so a person can have several keys, and replace them.
+    pub fn owner(&self, key: Option<KeyId>) -> Option<&str> {
+        Some(&self.key(key?)?.label)
+    }
+
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = (KeyId, &Key)> {
         self.keys.iter().map(|(id, key)| (*id, key))
     }

@@ -121,11 +121,12 @@ impl World {
 
     /// Returns what is known about a job's shards before any are planned. `consent` comes from its adapter's policy.
     pub fn demand_of(&self, job: &JobSubmitted, consent: Option<Consent>) -> Demand {
-        let consent = consent.map(|Consent { network, secrets }| ConsentNeeded {
+        let consent = consent.map(|Consent { network, secrets, volumes }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
             network,
             secrets,
+            volumes,
         });
         Demand { consent, ..Demand::of_job(job) }
     }

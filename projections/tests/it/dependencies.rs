@@ -6,7 +6,7 @@ use forge_projections::Rejection;
 use forge_projections::jobs::JobState;
 
 fn submit(hub: &mut Hub, project: ProjectId, after: impl Iterator<Item = Vec<JobId>>) -> Result<JobId, Rejection> {
-    let dependency = |job| Dependency { job, folder: None, has_succeeded: false };
+    let dependency = |job| Dependency { job, ..Dependency::default() };
     let fact = |after: Vec<JobId>| {
         let after = after.into_iter().map(dependency).collect();
         hub.api_fact(JobSubmitted { after, ..Hub::submission(project, 1) })

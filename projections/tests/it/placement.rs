@@ -251,3 +251,41 @@ fn agent_with_more_bandwidth_is_preferred() {
         fixture.hub.batch(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
     });
 }
+
+#[test]
+fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
+    let mut fixture = Fixture::new(&[Hub::capabilities()]);
+    let (project, agent, admin) = (fixture.project, fixture.agents[0], fixture.hub.key);
+    fixture.hub.issue(project, 10_000_000_000);
+    let submit = |fixture: &mut Fixture, label: &str, priority: u8| {
+        let (hub, scopes) = (&mut fixture.hub, Scope::ALL.to_vec());
+        let key = KeyCreated {
+            label: label.into(),
+            scopes,
+            project: Some(project),
+            provider: None,
+            expires_at: None,
+            digest: Digest::of(&[priority]),
+        };
+        hub.key = admin;
+        hub.key = KeyId::from_event(hub.batch(vec![hub.api_fact(key)]).unwrap());
+        fixture.submit(JobSubmitted { priority, ..Hub::submission(project, 1000) })
+    };
+    let finish = |hub: &mut Hub, count: usize| {
+        for _ in 0..count {
+            let oldest = hub.leader.scheduler.leases().of(agent)[0].leases().next().unwrap();
+            hub.advance(500, |_| ());
+            hub.batch(vec![hub.received(agent, oldest.job, oldest.attempt, Runs::one(oldest.shard), vec![1])]).unwrap();
+            hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
+        }
+    };
+    for priority in 6..=9 {
+        submit(&mut fixture, "anna", priority);
+    }
+    // Ben gets nothing for the time in which he had no job.
+    finish(&mut fixture.hub, 100);
+    let bens = submit(&mut fixture, "ben", 0);
+    finish(&mut fixture.hub, 200);
+    let count = fixture.hub.leader.jobs[bens].accepted_count;
+    assert!((90..=110).contains(&count), "Ben got {count} of 200 shards");
+}

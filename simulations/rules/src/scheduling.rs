@@ -119,6 +119,23 @@ impl Cluster {
         let mut submitted = submission(marked::KIND, 1, marked::spec(shards), Some(Verify::None));
         submitted.project = project.unwrap_or(PROJECT);
         let job = JobId::from_event(self.hub.request(submitted.into()));
+        self.start(job)
+    }
+
+    /// Submits a person's job to the default project.
+    pub fn submit_as(&mut self, person: &str, priority: u8, shards: u64) -> JobId {
+        let submitted =
+            JobSubmitted { priority, ..submission(marked::KIND, 1, marked::spec(shards), Some(Verify::None)) };
+        let job = JobId::from_event(self.hub.request_as(person, submitted.into()));
+        self.start(job)
+    }
+
+    /// Returns the number of accepted results of some active jobs.
+    pub fn progress(&self, jobs: &[JobId]) -> u64 {
+        jobs.iter().map(|job| self.hub.world.jobs[*job].accepted_count).sum()
+    }
+
+    fn start(&mut self, job: JobId) -> JobId {
         self.jobs.insert(job, JobTimes { submitted: self.now, started: None, ended: None });
         self.open.insert(job);
         self.hub.run_effect(job);

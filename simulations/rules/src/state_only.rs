@@ -95,6 +95,21 @@ impl<F: Adapters> StateOnly<F> {
         self.accepted(Fact { origin: Some(origin(&self.request_count.to_string())), event })
     }
 
+    /// Sends a request with a new API key that has a person's name.
+    pub fn request_as(&mut self, person: &str, event: Event) -> EventIndex {
+        let (label, scopes, digest) = (person.into(), vec![Scope::JobsWrite], Digest(self.rng.bytes()));
+        let key = self.request(
+            KeyCreated { label, scopes, project: Some(PROJECT), provider: None, expires_at: None, digest }.into(),
+        );
+        self.accepted(Fact {
+            origin: Some(RequestOrigin {
+                key: Some(KeyId::from_event(key)),
+                ..origin(&format!("{person} {}", self.request_count))
+            }),
+            event,
+        })
+    }
+
     fn accepted(&mut self, fact: Fact) -> EventIndex {
         let name = fact.event.name();
         let (index, count) = self.batch(self.world.at, vec![fact]);

@@ -125,6 +125,7 @@ fn capabilities(slots: u32) -> Capabilities {
             secrets: Vec::from_iter(
                 (slots == crate::plan::AGENT_SLOTS_MAX).then(|| (PROJECT.to_string(), "TOKEN".into())),
             ),
+            volumes: Vec::from_iter((slots > 1).then(|| (PROJECT.to_string(), "grids".into()))),
             ..CommandConsent::default()
         },
         ..Capabilities::default()

@@ -8,7 +8,7 @@ mod flaky;
 mod honest;
 mod host;
 mod late;
-mod program;
+pub(crate) mod program;
 mod slow;
 mod staller;
 

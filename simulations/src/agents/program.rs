@@ -8,6 +8,11 @@ use forge_protocol::Assign;
 /// A batch ends after a call that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;
 
+/// Returns what stands for the record of a Python call.
+pub fn value_of(task: u32) -> [u8; HEADER_BYTES] {
+    [task as u8; HEADER_BYTES]
+}
+
 /// Returns the result of an attempt, or `None` if its shard is not a task.
 pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
     let (terms, lease) = (assign.task.as_ref()?, assign.lease);
@@ -39,7 +44,7 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
             value_bytes: earlier.value_bytes + HEADER_BYTES as u64,
         };
         if u32::from(all.count) == terms.batch_size || ms > SHORT_MS_MAX || !outcome.is_success() {
-            let value = Some(TaskValue::Inline(vec![0; all.value_bytes as usize]));
+            let value = Some(TaskValue::Inline((lease.shard..).take(all.count.into()).flat_map(value_of).collect()));
             return Some(TaskResult {
                 outcome,
                 duration_ms: all.duration_ms,

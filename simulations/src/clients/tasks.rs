@@ -25,7 +25,15 @@ impl Client {
                 self.send(&format!("tasks {number}.{step}"), &change).await;
             }
         }
-        for (job, _) in jobs {
+        for (job, spec) in jobs {
+            if spec.get("items").is_some() {
+                let spec = json!({"python": "3.12", "function": items(1), "items": items(1), "argument_jobs": [job.to_string()]});
+                let after = vec![Dependency { job, ..Dependency::default() }];
+                let gather = JobSubmitted { after, allow_wait: true, ..submission("python", &spec, None) };
+                self.send(&format!("gather {job}"), &gather.into()).await;
+            } else {
+                self.send(&format!("reuse {job}"), &reuse(job, spec).into()).await;
+            }
             self.send(
                 &format!("close {job}"),
                 &JobChanged { job, changes: vec![JobChange::Closed], reason: None }.into(),
@@ -51,6 +59,9 @@ impl Client {
         if number % 4 == 3 {
             spec["secrets"] = json!(["TOKEN"]);
         }
+        if number % 4 == 1 {
+            spec["volumes"] = json!(["grids"]);
+        }
         let mut job = submission(kind, &spec, None);
         // From a few seconds of one core, to more than the job needs.
         let limits =
@@ -62,8 +73,8 @@ impl Client {
         job.is_open = kind == "python" && rng.chance(600);
         job.after.extend(previous.filter(|_| rng.chance(250)).map(|job| Dependency {
             job,
-            folder: None,
-            has_succeeded: false,
+            accepts_failure: number.is_multiple_of(2),
+            ..Dependency::default()
         }));
         (job, spec)
     }
@@ -80,12 +91,23 @@ impl Client {
                 let mut spec = spec.clone();
                 spec["items"] = json!(items(self.rng.between(1, 40)));
                 let JobSubmitted { spec, inputs, .. } = submission("python", &spec, None);
-                let plan = Python.plan_with_files(&spec, &[], &NoBlobs).expect("the items are inline");
+                let plan = Python.plan_with_files(&spec, Vec::new(), &NoBlobs).expect("the items are inline");
                 TasksAdded { job, spec, inputs, count: plan.shard_count as u32, plan_body: plan.body }.into()
             }
             _ => JobChanged { job, changes: vec![JobChange::Priority(self.rng.below(10) as u8)], reason: None }.into(),
         }
     }
+}
+
+/// Returns a job that reuses a command: as it was, with new tasks in front, or with other arguments.
+fn reuse(job: JobId, mut spec: Value) -> JobSubmitted {
+    match job.0 % 4 {
+        0 => {}
+        1 => spec["argv"] = json!(["sim", "--fine"]),
+        _ => spec["each"][0]["from"] = 0.into(),
+    }
+    let after = vec![Dependency { job, accepts_failure: true, is_reused: true, ..Dependency::default() }];
+    JobSubmitted { after, allow_wait: true, ..submission("command", &spec, None) }
 }
 
 /// Returns items of one byte each.

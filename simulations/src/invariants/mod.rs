@@ -2,11 +2,13 @@
 
 mod acknowledged_not_lost;
 mod archive_covers_purge;
+pub mod arguments_are_complete;
 pub mod batch_is_reproducible;
 mod chain_intact;
 mod charges_within_quote;
 mod credits_paid_once;
 pub mod decisive_results_are_confirmed;
+mod dependencies_are_met;
 mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
@@ -23,6 +25,7 @@ mod no_success_lost;
 mod nodes_stay_up;
 mod one_final_result;
 mod one_outcome_per_task;
+pub mod only_changed_tasks_run;
 mod only_unstarted_tasks_move;
 mod open_jobs_keep_their_blobs;
 mod pay_within_core_time;
@@ -122,7 +125,10 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
+        Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
+        Box::new(arguments_are_complete::ArgumentsAreComplete::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
+        Box::new(dependencies_are_met::DependenciesAreMet::default()),
         Box::new(ledger_zero::LedgerZero),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),

@@ -1,4 +1,4 @@
-//! A task goes only to an agent whose owner provides all of its job's secrets.
+//! A task goes only to an agent whose owner provides all of its job's secrets and volumes.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, Event, JobId};
@@ -23,18 +23,30 @@ impl Invariant for SecretsAreProvided {
                 Event::AgentJoined(e) => {
                     self.provided.insert(
                         e.agent,
-                        e.capabilities.commands.secrets.iter().map(|(_, name)| name.clone()).collect(),
+                        e.capabilities
+                            .commands
+                            .secrets
+                            .iter()
+                            .chain(&e.capabilities.commands.volumes)
+                            .map(|(_, name)| name.clone())
+                            .collect(),
                     );
                 }
                 Event::JobSubmitted(e) => {
                     let spec: Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                     self.needed.insert(
                         JobId::from_event(index),
-                        serde_json::from_value(spec["secrets"].clone()).unwrap_or_default(),
+                        ["secrets", "volumes"]
+                            .iter()
+                            .flat_map(|field| spec[field].as_array())
+                            .flatten()
+                            .flat_map(Value::as_str)
+                            .map(String::from)
+                            .collect(),
                     );
                 }
                 Event::ShardAssigned(e) => ensure(self.needed[&e.job].is_subset(&self.provided[&e.agent]), || {
-                    format!("{} got a task of {} without its secrets", e.agent, e.job)
+                    format!("{} got a task of {} without its secrets or volumes", e.agent, e.job)
                 })?,
                 _ => {}
             }

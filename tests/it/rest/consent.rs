@@ -14,7 +14,7 @@ async fn project_decides_which_providers_run_its_commands() {
     let admin = cluster.client();
     let rejected = admin.post("/v1/jobs", command()).await.is(422).json();
     assert!(
-        rejected["suggestions"][0]["command"].as_str().is_some_and(|fix| fix.contains("--allow-commands p4")),
+        rejected["suggestions"][1]["command"].as_str().is_some_and(|fix| fix.contains("--allow-commands default")),
         "{rejected}"
     );
 
@@ -29,8 +29,13 @@ async fn project_decides_which_providers_run_its_commands() {
     assert_eq!(member.delete(&path).await.is(200).json()["allowed_providers"], json!([]));
 
     let rejected = member.post("/v1/jobs", command()).await.is(422).json();
-    let allow = format!("forge project allow {PROJECT} {provider}");
-    assert!(rejected["suggestions"][0]["command"].as_str().is_some_and(|fix| fix.contains(&allow)), "{rejected}");
+    let name = admin.get(&format!("/v1/providers/{provider}")).await.is(200).text("name");
+    assert!(
+        rejected["suggestions"][0]["command"]
+            .as_str()
+            .is_some_and(|fix| fix.starts_with("forge project allow default") && fix.contains(&name)),
+        "{rejected}"
+    );
     let plan = member.post("/v1/plans", command()).await.is(200).json();
     assert_eq!(plan["rejected_agents"], json!([{"agent": null, "code": "project-consent"}]));
 

@@ -1,8 +1,8 @@
 //! Detects this machine's capabilities, which the hub matches against job requirements.
 
 use super::config::AgentConfig;
-use crate::executors::ffmpeg;
 use crate::executors::python::interpreters;
+use crate::executors::{environments, ffmpeg};
 use crate::machine::cpu_class;
 use crate::runner::Isolation;
 use forge_event::{Capabilities, CommandConsent};
@@ -23,11 +23,19 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
 
 /// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(config: &AgentConfig) -> Capabilities {
-    let isolation = config.task_sandbox().map(|sandbox| sandbox.isolation());
+    let isolation = config
+        .task_sandbox()
+        .map(|sandbox| if config.skips_python_sandbox { Isolation::Host } else { sandbox.isolation() });
     let sandbox = isolation.map(|isolation| isolation.name().into());
-    let commands =
-        offered_commands(&CommandConsent { secrets: config.secrets.names(), ..config.commands.clone() }, isolation);
-    let pythons = if commands.projects.is_empty() { Vec::new() } else { interpreters::software(&config.pythons) };
+    let commands = offered_commands(
+        &CommandConsent { secrets: config.secrets.names(), volumes: config.volumes.names(), ..config.commands.clone() },
+        isolation,
+    );
+    let mut for_tasks = Vec::new();
+    if let Some(sandbox) = config.task_sandbox().filter(|_| !commands.projects.is_empty()) {
+        for_tasks.extend(interpreters::software(&config.pythons));
+        for_tasks.extend(environments::capabilities(sandbox.isolation(), !config.launcher.is_empty()));
+    }
     Capabilities {
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
@@ -36,7 +44,7 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
         mem_bytes: config.memory_bytes,
         scratch_bytes: config.tasks().scratch_bytes,
         region: config.region.clone(),
-        software: sorted(config.software.iter().cloned().chain(installed()).chain(sandbox).chain(pythons).collect()),
+        software: sorted(config.software.iter().cloned().chain(installed()).chain(sandbox).chain(for_tasks).collect()),
         kinds: sorted(config.kinds.clone()),
         commands,
     }
@@ -70,7 +78,7 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
         );
         return CommandConsent::default();
     }
-    CommandConsent { projects, network, unconfined, secrets: allowed.secrets.clone() }
+    CommandConsent { projects, network, unconfined, ..allowed.clone() }
 }
 
 /// Lists the installed tools that built-in executors use: `ffmpeg`, its version (`ffmpeg-5.1`) and its build

@@ -33,6 +33,8 @@ pub struct AgentConfig {
     /// Whether commands run at [`Isolation::Process`] whatever this machine supports,
     /// which a container runtime as the launcher needs. They are then unconfined, so `commands` must allow that.
     pub skips_command_sandbox: bool,
+    /// Whether Python functions run at [`Isolation::Host`], which suits only an agent whose owner is its only client.
+    pub skips_python_sandbox: bool,
     /// The interpreters for Python functions, which need the same consent as commands; empty means those on the `PATH`.
     pub pythons: Vec<Python>,
     /// Region that jobs can require; may be empty.
@@ -42,6 +44,7 @@ pub struct AgentConfig {
     pub software: Vec<String>,
     /// What tasks can ask for. Their names replace those in `commands`.
     pub secrets: crate::executors::Secrets,
+    pub volumes: crate::executors::Volumes,
     pub registry: Registry,
     /// Minimum time between checkpoints. If the agent is lost, another one resumes from the last checkpoint.
     pub checkpoint_interval: Duration,
@@ -66,11 +69,13 @@ impl AgentConfig {
             commands: CommandConsent::default(),
             launcher: Vec::new(),
             skips_command_sandbox: false,
+            skips_python_sandbox: false,
             pythons: Vec::new(),
             region: String::new(),
             gpu: None,
             software: Vec::new(),
             secrets: Default::default(),
+            volumes: Default::default(),
             registry: Registry::standard(),
             checkpoint_interval: CHECKPOINT_INTERVAL,
             time_left: None,
@@ -87,8 +92,10 @@ impl AgentConfig {
             gpu: self.gpu.clone(),
             allows_network: self.commands.network,
             secrets: self.secrets.clone(),
+            volumes: self.volumes.clone(),
             launcher: self.launcher.clone(),
             pythons: self.pythons.clone(),
+            skips_python_sandbox: self.skips_python_sandbox,
         }
     }
 

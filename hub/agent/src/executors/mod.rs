@@ -4,15 +4,19 @@
 pub mod climate_pca;
 pub mod command;
 mod dishonest;
+pub(crate) mod environments;
 pub mod ffmpeg;
 mod idle;
 pub mod null;
 pub mod python;
 mod registry;
 mod secrets;
+mod volumes;
 
+pub use environments::micromamba;
 pub use registry::{Executor, Registry};
 pub use secrets::Secrets;
+pub use volumes::Volumes;
 
 use crate::machine::disk;
 use crate::runner::{self, Sandbox};
@@ -49,8 +53,10 @@ pub struct TaskConfig {
     pub(crate) gpu: Option<String>,
     pub(crate) allows_network: bool,
     pub(crate) secrets: Secrets,
+    pub(crate) volumes: Volumes,
     pub(crate) launcher: Vec<String>,
     pub(crate) pythons: Vec<Python>,
+    pub(crate) skips_python_sandbox: bool,
 }
 
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,

@@ -46,25 +46,35 @@ impl Secrets {
 
     /// Returns the secrets with these names for the project of an attempt, as environment variables.
     pub(crate) fn select(&self, names: &[String], attempt: &Attempt) -> Result<Vec<(String, String)>, Stop> {
-        let (project, project_name) =
-            (attempt.placement().project, attempt.terms().map_or("", |terms| &terms.project_name));
         let find = |name: &String| {
-            let mut named = self.0.iter().filter(|((_, known), _)| known == name);
-            let found = named.find(|((entry, _), _)| CommandConsent::is_entry_for(entry, project, project_name));
             let missing =
                 || Stop::failed("secret-not-provided", format!("this agent has no secret `{name}` for the project"));
-            Ok((name.clone(), found.ok_or_else(missing)?.1.clone()))
+            Ok((name.clone(), offered(&self.0, name, attempt).ok_or_else(missing)?.clone()))
         };
         names.iter().map(find).collect()
     }
 }
 
+/// Returns what the owner offers under a name to the project of an attempt.
+pub(super) fn offered<'a, T>(all: &'a BTreeMap<(String, String), T>, name: &str, attempt: &Attempt) -> Option<&'a T> {
+    let (project, project_name) =
+        (attempt.placement().project, attempt.terms().map_or("", |terms| &terms.project_name));
+    all.iter()
+        .find(|((entry, known), _)| known == name && CommandConsent::is_entry_for(entry, project, project_name))
+        .map(|(_, value)| value)
+}
+
+/// Splits `[PROJECT:]NAME`.
+pub(super) fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a str, &'a str), String> {
+    match (target.rsplit_once(':'), projects) {
+        (Some((project, name)), _) if projects.iter().any(|allowed| allowed == project) => Ok((project, name)),
+        (None, [only]) => Ok((only, target)),
+        _ => Err(format!("expected PROJECT:NAME, with one of the allowed projects: {}", projects.join(", "))),
+    }
+}
+
 fn read_one(target: &str, source: Option<&str>, projects: &[String]) -> Result<((String, String), String), String> {
-    let (project, name) = match (target.rsplit_once(':'), projects) {
-        (Some((project, name)), _) if projects.iter().any(|allowed| allowed == project) => (project, name),
-        (None, [only]) => (&**only, target),
-        _ => return Err(format!("expected PROJECT:NAME, with one of the allowed projects: {}", projects.join(", "))),
-    };
+    let (project, name) = split_project(target, projects)?;
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     if !is_word || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.starts_with("FORGE_") {
         return Err("a name consists of letters, digits and underscores, and does not start with FORGE_".into());

@@ -1,7 +1,7 @@
 //! The confined process: gives up its privileges once, then runs one task after another.
 
 use super::message::{self, End, Profile, Ready, Report};
-use super::request::{Action, ProcessSpec, on_path};
+use super::request::{Action, Isolation, ProcessSpec, on_path};
 use super::{netcdf4, platform};
 use forge_adapters::command::checkpoint;
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
@@ -35,6 +35,7 @@ pub fn main() -> io::Result<()> {
             Action::Netcdf4 { variable, first } => {
                 Report::new(End::Exited(netcdf4::main(variable.as_deref(), first)), false)
             }
+            Action::Unpack { layer_count } => Report::new(End::Exited(super::layers::main(layer_count)), false),
             Action::Exec(program) => run(&program, channel, &profile, &is_signalled)?,
         };
         message::send(&supervisor, &report)?;
@@ -52,7 +53,7 @@ fn confine(profile: &Profile) -> io::Result<()> {
     }
     profile.cgroup.iter().try_for_each(super::cgroup::Cgroup::enter)?;
     platform::confine(profile)?;
-    if getuid().is_root() || geteuid().is_root() {
+    if profile.isolation != Isolation::Host && (getuid().is_root() || geteuid().is_root()) {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));
     }
     Ok(())

@@ -60,6 +60,30 @@ pub struct CommandProfile {
     pub devices: Vec<String>,
     /// The read-only files and directories in [`WORK`].
     pub inputs: Vec<String>,
+    /// Outermost first.
+    pub mounts: Vec<Mount>,
+    /// The folder of an unpacked image, which provides whatever else is in the root directory.
+    pub image: Option<String>,
+}
+
+/// A file or directory of the machine that tasks see. Without a mount namespace, `target` has to lead to it already.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Mount {
+    pub source: String,
+    pub target: String,
+    pub is_writable: bool,
+}
+
+impl Mount {
+    pub fn in_place(path: String, is_writable: bool) -> Mount {
+        Mount { source: path.clone(), target: path, is_writable }
+    }
+}
+
+impl Profile {
+    pub(super) fn mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.commands.iter().flat_map(|commands| &commands.mounts)
+    }
 }
 
 /// Whether the runner has confined itself, or else why not.

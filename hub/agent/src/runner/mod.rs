@@ -19,6 +19,7 @@ mod confined;
 mod held;
 mod input_space;
 mod launch;
+pub(crate) mod layers;
 mod message;
 pub(crate) mod netcdf4;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
@@ -37,13 +38,14 @@ mod workspace;
 
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
-pub(crate) use message::{End, NOBODY, Report, USER, Usage};
+pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};
 pub(crate) use process::{Observer, killed};
 pub use readable::{grant, hide};
 pub(crate) use request::on_path;
 pub use request::{Action, Isolation, Limits, ProcessSpec};
 pub use scratch::Scratch;
 pub(crate) use scratch::sweep;
+pub(crate) use usage::disk_bytes;
 pub(crate) use worker::{Halt, Worker};
 pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
 

@@ -10,7 +10,7 @@ pub fn own_executable() -> io::Result<PathBuf> {
 }
 
 pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
-    if isolation == Isolation::Process { Ok(()) } else { Err(io::Error::other("confinement requires Linux")) }
+    if !isolation.has_seccomp() { Ok(()) } else { Err(io::Error::other("confinement requires Linux")) }
 }
 
 pub fn confine(_: &Profile) -> io::Result<()> {

@@ -26,6 +26,9 @@ pub const NETWORK: [&str; 4] = ["/etc/gai.conf", "/etc/host.conf", "/etc/hosts",
 pub const USERS: [&str; 2] = ["/etc/group", "/etc/passwd"];
 /// What belongs to an installation besides its `bin`.
 const INSTALLATION: [&str; 6] = ["include", "lib", "lib64", "libexec", "pyvenv.cfg", "share"];
+/// The variables that list where languages and compilers look for libraries.
+const SEARCH_PATHS: &str = "CLASSPATH CPATH CPLUS_INCLUDE_PATH C_INCLUDE_PATH LD_LIBRARY_PATH LIBRARY_PATH NODE_PATH \
+    OCTAVE_PATH PERL5LIB PKG_CONFIG_PATH PYTHONPATH RUBYLIB R_LIBS R_LIBS_SITE R_LIBS_USER";
 /// A sandbox has its own versions of these.
 const REPLACED: [&str; 3] = ["/dev", "/proc", super::message::MOUNTED_BASE];
 const LINKS_MAX: usize = 16;
@@ -45,6 +48,14 @@ pub fn hide(path: &Path) {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
     let resolved = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
     HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).extend(path.ancestors().find_map(resolved));
+}
+
+/// Returns a path that tasks must not see, and that contains a directory or lies in it. `folder` has no links.
+pub fn overlapping_hidden(folder: &Path) -> Option<PathBuf> {
+    let hidden = HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut all =
+        hidden.into_iter().chain(REPLACED.map(PathBuf::from)).chain((folder == "/tmp").then(|| folder.into()));
+    all.find(|hidden| hidden.starts_with(folder) || folder.starts_with(hidden))
 }
 
 /// A directory that a sandbox can be given by its exact path, even if it lies beneath a hidden one.
@@ -80,16 +91,45 @@ fn listed_in(variable: &str) -> Vec<PathBuf> {
 }
 
 /// Returns what every command may read besides the system's programs: their settings, and the software that the agent's
-/// `PATH` and `LD_LIBRARY_PATH` lead to.
+/// `PATH` and other search paths lead to.
 pub fn for_commands() -> Vec<PathBuf> {
     let is_setting = |name: &str| SETTINGS.split(' ').any(|start| name.starts_with(start));
     let settings = fs::read_dir("/etc").into_iter().flatten().flatten();
     let settings = settings.filter(|entry| entry.file_name().to_str().is_some_and(is_setting)).map(|e| e.path());
     let programs = listed_in("PATH").into_iter().flat_map(|bin| installation(&bin));
-    let libraries = listed_in("LD_LIBRARY_PATH").into_iter().filter(|folder| !is_personal(folder));
+    let libraries =
+        SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| !is_personal(folder) && !is_checkout(folder));
     let user_packages = python_user_base().map(|base| base.join("lib"));
     let fixed = COMMANDS.split(' ').map(PathBuf::from);
     fixed.chain(settings).chain(programs).chain(libraries).chain(user_packages).chain(granted()).collect()
+}
+
+/// Returns the variables of this process that locate software: the search paths, and any other whose value consists only
+/// of paths within what commands can read anyway, or of the prefixes of such installations. No credential has that form.
+pub fn software_variables() -> Vec<(String, String)> {
+    let readable = resolve(for_commands().into_iter());
+    let is_readable = |path: &Path| path.exists() && readable.iter().any(|folder| path.starts_with(folder));
+    for folder in
+        SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| is_checkout(folder) && !is_readable(folder))
+    {
+        tracing::warn!(
+            "sandboxed tasks cannot read {}, which has a .git or .env; add it to {READABLE_VARIABLE} if they may",
+            folder.display()
+        );
+    }
+    let is_software = |path: &Path| {
+        !is_personal(path)
+            && (is_readable(path) || ["lib", "lib64", "share"].iter().any(|part| is_readable(&path.join(part))))
+    };
+    let is_location = |(name, value): &(String, String)| {
+        let mut paths = value.split(':').filter(|path| !path.is_empty()).map(Path::new);
+        SEARCH_PATHS.split(' ').any(|known| known == name)
+            || value.contains('/') && !name.starts_with("FORGE_") && paths.all(is_software)
+    };
+    std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .filter(is_location)
+        .collect()
 }
 
 /// Returns where `pip install --user` has put packages, if anywhere.
@@ -130,6 +170,11 @@ pub fn installation(bin: &Path) -> Vec<PathBuf> {
     let settings = fs::read_to_string(bin.with_file_name("pyvenv.cfg")).unwrap_or_default();
     let base = settings.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == "home");
     [bin].into_iter().chain(base.map(|(_, bin)| Path::new(bin.trim()))).flat_map(own).collect()
+}
+
+/// Whether a directory is a working copy, which often has credentials, so that only the owner may grant it.
+fn is_checkout(folder: &Path) -> bool {
+    [".env", ".git"].iter().any(|name| folder.join(name).exists())
 }
 
 /// Whether a directory is or contains the user's home directory or `/tmp`, which only the owner may grant.

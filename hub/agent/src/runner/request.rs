@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The mechanisms that confine a task. At every level it is a separate process and does not run as root.
+/// The mechanisms that confine a task. At every level it is a separate process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Isolation {
     /// Namespaces, Landlock and seccomp.
@@ -19,10 +19,12 @@ pub enum Isolation {
     Seccomp,
     /// None of them.
     Process,
+    /// Like an ordinary child process, with the agent's environment and user. Only at this level can that be root.
+    Host,
 }
 
 impl Isolation {
-    /// From strongest to weakest.
+    /// The levels that an agent falls back through, from strongest to weakest.
     pub const ALL: [Isolation; 5] =
         [Isolation::Full, Isolation::Namespaces, Isolation::Landlock, Isolation::Seccomp, Isolation::Process];
 
@@ -34,6 +36,7 @@ impl Isolation {
             Isolation::Landlock => "sandbox-landlock",
             Isolation::Seccomp => "sandbox-seccomp",
             Isolation::Process => "sandbox-process",
+            Isolation::Host => "sandbox-none",
         }
     }
 
@@ -51,7 +54,7 @@ impl Isolation {
     }
 
     pub fn has_seccomp(self) -> bool {
-        self != Isolation::Process
+        !matches!(self, Isolation::Process | Isolation::Host)
     }
 }
 
@@ -92,6 +95,10 @@ pub enum Action {
         variable: Option<String>,
         first: u64,
     },
+    /// Unpacks the layers of a container image.
+    Unpack {
+        layer_count: usize,
+    },
 }
 
 impl Action {
@@ -101,6 +108,7 @@ impl Action {
             Action::Probe => "the sandbox probe",
             Action::Exec(program) => &program.name,
             Action::Netcdf4 { .. } => "the NetCDF-4 reader",
+            Action::Unpack { .. } => "the image unpacker",
         }
     }
 }

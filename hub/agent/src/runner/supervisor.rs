@@ -228,9 +228,13 @@ impl Confined {
 
     fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
         let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
-        let Profile { limits, input_inodes, .. } = &self.profile;
+        let Profile { limits, input_inodes, commands, .. } = &self.profile;
+        // What an installer writes is on the agent's disk, whereas a volume is its owner's concern.
+        let prefixes =
+            self.profile.mounts().filter(|_| commands.as_ref().is_some_and(|commands| commands.is_installer));
+        let folders = Vec::from_iter(prefixes.map(|mount| &*mount.source).chain([WORK, HOME, TMP]));
         let exceeds = |limit: u64| {
-            held.disk_bytes(usage::disk_bytes(&[WORK, HOME, TMP], input_inodes), lost_bytes)
+            held.disk_bytes(usage::disk_bytes(&folders, input_inodes), lost_bytes)
                 > limit.saturating_add(order.input_bytes)
         };
         limits.scratch_bytes.is_some_and(exceeds)

@@ -109,8 +109,9 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
 
 /// Returns the size of everything below `folders` except the files and directories with these inode numbers, or
 /// `u64::MAX` if a task has made that impossible to measure.
-pub fn disk_bytes(folders: &[&str], excluded: &BTreeSet<u64>) -> u64 {
-    let (mut folders, mut bytes, mut count) = (Vec::from_iter(folders.iter().map(PathBuf::from)), 0u64, 0);
+pub fn disk_bytes(folders: &[impl AsRef<Path>], excluded: &BTreeSet<u64>) -> u64 {
+    let (mut folders, mut bytes, mut count) =
+        (Vec::from_iter(folders.iter().map(|folder| PathBuf::from(folder.as_ref()))), 0u64, 0);
     let mut linked = BTreeSet::new();
     while let Some(folder) = folders.pop() {
         let entries = match fs::read_dir(folder) {
@@ -119,7 +120,11 @@ pub fn disk_bytes(folders: &[&str], excluded: &BTreeSet<u64>) -> u64 {
             Err(_) => return u64::MAX,
         };
         for entry in entries.flatten() {
-            let Some(file) = entry.metadata().ok().filter(|file| !excluded.contains(&file.ino())) else { continue };
+            let file = match entry.metadata() {
+                Ok(file) if !excluded.contains(&file.ino()) => file,
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => return u64::MAX,
+                _ => continue,
+            };
             count += 1;
             if count > ENTRIES_MAX {
                 return u64::MAX;

@@ -35,7 +35,7 @@ impl From<Stop> for Halt {
 pub struct Worker {
     /// Comes first, so that its processes are gone before the directory is removed.
     runner: Runner,
-    _workspace: Workspace,
+    pub workspace: Workspace,
     /// Does not block. `None` once the program has closed it.
     channel: Option<UnixStream>,
     end: Option<End>,
@@ -63,7 +63,7 @@ impl Worker {
         let measure_at = attended + sample_interval(Duration::ZERO);
         Ok(Worker {
             runner,
-            _workspace: workspace,
+            workspace,
             channel: Some(channel),
             end: None,
             is_interrupted: false,

@@ -4,10 +4,10 @@
 
 use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
-use super::message::{CommandProfile, HOME, MOUNTED_BASE, NOBODY, Order, Profile, Report, TMP, WORK};
+use super::message::{CommandProfile, HOME, MOUNTED_BASE, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
 use super::readable;
-use super::request::{Action, Limits, ProcessSpec};
+use super::request::{Action, Isolation, Limits};
 use super::scratch::{Scratch, unwritable};
 use super::staging;
 use super::tree::Identity;
@@ -30,13 +30,18 @@ use std::path::{Path, PathBuf};
 const INCOMING: &str = "incoming";
 
 /// What a workspace's tasks may use of the machine, besides the system's programs and libraries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Access {
     pub readable: Vec<PathBuf>,
     pub devices: Vec<String>,
     pub has_network: bool,
-    /// Whether they are the agent's own package installer, which has to make files executable at any isolation level.
+    /// Whether they install software. Where `chmod` would be denied, it is then ignored.
     pub is_installer: bool,
+    pub mounts: Vec<Mount>,
+    /// The names and targets of symbolic links in the working directory.
+    pub links: Vec<(String, String)>,
+    /// The folder of an unpacked image, which replaces the system's programs and libraries.
+    pub image: Option<String>,
 }
 
 /// The inputs that all tasks of a workspace have.
@@ -89,7 +94,7 @@ impl Workspace {
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
         // Programs use absolute paths, and without a root of its own, `nobody` cannot pass through the data directory.
-        let is_public = is_root() && !isolation.has_namespaces();
+        let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
         let scratch = Scratch::new(&if is_public { std::env::temp_dir() } else { folder.to_owned() })?;
         if is_public {
             // The machine's other users must not see the inputs and outputs.
@@ -101,10 +106,13 @@ impl Workspace {
         let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
         let work = home.and(tmp).and(work).map_err(unwritable)?;
 
-        let Access { mut readable, devices, has_network, is_installer } = access;
+        let Access { mut readable, devices, has_network, is_installer, mut mounts, links, image } = access;
+        mounts.sort_by(|a, b| a.target.cmp(&b.target));
         readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
         readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
-        let readable = readable::resolve(readable.into_iter());
+        let mut readable = readable::resolve(readable.into_iter());
+        readable
+            .retain(|path| image.is_none() || path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
         let mut workspace = Workspace {
             runner: None,
             sandbox: sandbox.clone(),
@@ -132,8 +140,13 @@ impl Workspace {
         for file in inputs.files {
             workspace.stage(file, Some(inputs.writable_folders), host)?;
         }
+        for (name, target) in links {
+            symlinkat(target, &workspace.work, &name).map_err(|error| unwritable(error.into()))?;
+            let (_, identity) = tree::inspect(&workspace.work, &name).map_err(unwritable)?;
+            workspace.sealed_inputs.insert(name, identity);
+        }
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
-        workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs });
+        workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs, mounts, image });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
         for name in [WORK, HOME, TMP] {
@@ -176,7 +189,7 @@ impl Workspace {
         // A task cannot change a file that it does not own or that is mounted read-only, whatever the file's mode. Under
         // seccomp alone, it cannot change the mode.
         let isolation = self.profile.isolation;
-        let is_protected = is_root() || (is_shared && isolation.has_namespaces());
+        let is_protected = (is_root() && isolation != Isolation::Host) || (is_shared && isolation.has_namespaces());
         let may_link = is_protected || (isolation.has_seccomp() && !isolation.has_namespaces());
         if may_link && is_shared && self.has_other_tasks && staging::link(&input.entry, path, host)? {
             return Ok(());
@@ -265,6 +278,19 @@ impl Workspace {
         }
     }
 
+    /// Returns whether the next task would get the runner of the last.
+    pub fn has_runner(&self) -> bool {
+        self.runner.as_ref().is_some_and(Runner::is_alive)
+    }
+
+    pub fn has_image(&self) -> bool {
+        self.profile.commands.as_ref().is_some_and(|commands| commands.image.is_some())
+    }
+
+    pub fn isolation(&self) -> Isolation {
+        self.profile.isolation
+    }
+
     /// Returns the working, home and temporary directories, as a task sees them.
     pub fn directories(&self) -> [String; 3] {
         if self.profile.isolation.has_namespaces() {
@@ -291,8 +317,8 @@ impl Workspace {
     ///
     /// # Errors
     /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
-    pub fn run(&mut self, program: ProcessSpec, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        let order = Order { action: Action::Exec(program), input_bytes: self.own_input_bytes, is_worker: false };
+    pub fn run(&mut self, action: Action, observer: &mut dyn Observer) -> Result<Report, Stop> {
+        let order = Order { action, input_bytes: self.own_input_bytes, is_worker: false };
         self.runner(observer)?.run(&order, observer)
     }
 

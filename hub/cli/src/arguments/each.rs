@@ -33,10 +33,15 @@ impl Each {
             return parameter(name.into(), values).map_err(invalid);
         }
         let (source, csv) = (if text == "-" { "stdin" } else { text }, read(text).map_err(invalid)?);
+        Each::of_csv(source.into(), csv)
+    }
+
+    /// Parses a table. `source` names it in messages.
+    pub fn of_csv(source: String, csv: Vec<u8>) -> Result<Each, Failure> {
         let table = Table::parse(&csv).map_err(|fault| {
             Failure::new(USAGE, fault.code, format!("{source}: {}", fault.detail)).with_fix(fault.fix)
         })?;
-        Ok(Each::Table { source: source.into(), csv, table })
+        Ok(Each::Table { source, csv, table })
     }
 }
 

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use std::marker::PhantomData;
 
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
-const WITHOUT_FLAG: [&str; 8] =
-    ["kind", "spec", "after", "inputs", "failed_only", "verify", "shard_cells", "expect_plan"];
+const WITHOUT_FLAG: [&str; 10] =
+    ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "verify", "shard_cells", "expect_plan"];
 /// A smaller reservation is a size whose unit was forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
@@ -28,8 +28,8 @@ pub struct Flags<R> {
 /// Returns the name of the flag that sets a field.
 pub fn name(field: &str) -> String {
     match field {
-        "inputs" | "file_parameters" => "input".into(),
-        "outputs" | "labels" | "regions" | "secrets" => field.trim_end_matches('s').into(),
+        "inputs" | "task_inputs" => "input".into(),
+        "outputs" | "labels" | "regions" | "secrets" | "volumes" => field.trim_end_matches('s').into(),
         "mem_bytes_min" => "memory".into(),
         _ if let Some(flag) = field.strip_suffix("_from") => name(flag),
         "scratch_bytes_min" => "disk".into(),
@@ -54,7 +54,7 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
 
 fn written(field: &Field, value: &Value) -> String {
     let bytes = value.as_u64().filter(|_| field.unit == "bytes");
-    bytes.map_or_else(|| output::text(value), |bytes| binary_bytes(bytes).replace(' ', ""))
+    bytes.map_or_else(|| output::text(value.get("name").unwrap_or(value)), |bytes| binary_bytes(bytes).replace(' ', ""))
 }
 
 #[derive(Clone)]

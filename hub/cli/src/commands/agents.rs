@@ -145,7 +145,7 @@ fn setting(word: &str) -> Result<(String, Option<u32>), String> {
 const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("ID", id),
     field!("HOST", host),
-    field!("PROVIDER", provider),
+    field!("PROVIDER", provider_name),
     with_symbol(column("STATE", state)),
     column("TRUST LEVEL", trust_level),
     field!("CLASS", class),
@@ -174,7 +174,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
 const DETAILS: &[Column<Agent>] = &[
     field!("agent", id),
     field!("host", host),
-    field!("provider", provider),
+    field!("provider", provider_name),
     with_symbol(field!("state", state)),
     column("drained", drain),
     column("trust level", trust_level),
@@ -249,7 +249,7 @@ const SETTINGS: &[Column<Setting>] =
 const ENROLMENT: &[Column<Enrolment>] = &[
     field!("token", token),
     field!("id", id),
-    field!("provider", provider),
+    field!("provider", provider_name),
     column("max uses", uses_max),
     column("expires", expiry),
 ];
@@ -257,7 +257,7 @@ const ENROLMENT: &[Column<Enrolment>] = &[
 const TOKENS: &[Column<Enrolment>] = &[
     field!("ID", id),
     field!("NAME", name),
-    field!("PROVIDER", provider),
+    field!("PROVIDER", provider_name),
     field!("STATE", state),
     column("USES", Enrolment::usage),
     column("EXPIRES", expiry),

@@ -9,6 +9,7 @@ use clap::{Parser, Subcommand};
 #[command(name = "forge", version, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   forge dev                                             start a local hub with agents
+  forge hub start                                       start a hub for your team
   forge run --each i=1..9 -- echo {i}                   run your own program for each value
   forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
   forge explain last                                    explain why the latest job is waiting
@@ -28,14 +29,24 @@ pub enum TopLevel {
     Dev(crate::local::dev::DevOptions),
     /// Run a job on a three-node cluster, kill the leader midway, and verify the result
     Demo(crate::local::demo::DemoOptions),
-    /// Initialize, run or recover a hub node on this machine
+    /// Start, initialize or recover a hub node on this machine
     #[command(subcommand)]
     Hub(local::HubVerb),
     /// Enrol or run an agent on this machine
     #[command(subcommand)]
-    Agent(local::AgentVerb),
+    Agent(super::agent::Verb),
+    /// Print a line with which a colleague, or a machine, joins the hub
+    Invite(super::invite::Invite),
+    /// Accept an invitation, and use its hub from now on
+    Join {
+        /// From `forge invite NAME`
+        #[arg(env = "FORGE_INVITATION", hide_env_values = true)]
+        invitation: String,
+    },
     /// Run your own program on the cluster: once, or for each row of a table
     Run(run::RunOptions),
+    /// Copy an image or conda packages to the hub, and print an exact record of them
+    Resolve(crate::software::Resolve),
     /// Submit a job (alias for `job submit`)
     Submit(job::Submit),
     /// List jobs (alias for `job list`)

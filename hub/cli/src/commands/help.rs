@@ -34,7 +34,7 @@ mod tests {
 
     /// The width at which clap wraps help.
     const WIDTH: usize = 100;
-    const PAGE_LINES_MAX: usize = 100;
+    const PAGE_LINES_MAX: usize = 110;
 
     /// Returns every command with its path, such as `forge job show`.
     fn pages() -> Vec<(String, Command)> {

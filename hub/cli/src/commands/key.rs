@@ -44,8 +44,8 @@ pub enum Verb {
 const COLUMNS: &[Column<Key>] = &[
     field!("ID", id),
     field!("LABEL", label),
-    field!("PROJECT", project),
-    field!("PROVIDER", provider),
+    field!("PROJECT", project_name),
+    field!("PROVIDER", provider_name),
     field!("SCOPES", scopes),
     field!("EXPIRES", expires_at),
     with_symbol(field!("STATE", state)),

@@ -1,6 +1,5 @@
-//! `forge dev`, `forge hub …` and `forge agent …`: commands that run on this machine.
+//! `forge dev` and `forge hub …`: commands that run a hub on this machine.
 
-use super::agents;
 use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
@@ -11,11 +10,7 @@ use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, OTHER, UNAVA
 use crate::terminal::logging::init_logging;
 use crate::terminal::output::{self, Column, column, field};
 use clap::Subcommand;
-use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
-use forge_api::agent::AgentStatus;
-use forge_client::{Body, Request, parse_json};
-use forge_event::Gpus;
-use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX};
+use forge_client::Request;
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::admin_key;
 use forge_hub::node::config::NodeFile;
@@ -24,9 +19,7 @@ use forge_hub::node::init::InitError;
 use forge_hub::node::recover::{self, RecoverError};
 use forge_projections::genesis::DEFAULT_PROJECT;
 use serde::Serialize;
-use serde_json::json;
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -34,8 +27,6 @@ use tokio::runtime::Runtime;
 const DEV_CONTEXT: &str = "dev";
 /// Timeout for probing whether a dev hub is still running.
 const DEV_TIMEOUT: Duration = Duration::from_secs(1);
-
-const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 const RECOVER_HELP: &str = "\
 A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once
@@ -52,6 +43,21 @@ that is started by mistake shuts down.";
 
 #[derive(Subcommand)]
 pub enum HubVerb {
+    /// Start a hub for your team, creating it the first time, and print how machines and colleagues join
+    #[command(
+        after_help = "A new hub listens on all networks, with TLS, and remembers the addresses that it was created with.
+
+Examples:
+  forge hub start
+  forge hub start --advertise hub.example.org --data /srv/forge"
+    )]
+    Start {
+        /// Data directory [default: ~/.local/share/forge/hub]
+        #[arg(long)]
+        data: Option<PathBuf>,
+        #[command(flatten)]
+        addresses: hub::ListenFlags,
+    },
     /// Initialize a new cluster, or a node that joins an existing one
     #[command(after_help = "Examples:
   forge hub init --data D1 && forge hub run --data D1
@@ -109,83 +115,6 @@ After all nodes have moved, start each with its own new address and those of the
         #[command(flatten)]
         flags: RunFlags,
     },
-}
-
-#[derive(Subcommand)]
-pub enum AgentVerb {
-    /// Enrol this machine as an agent
-    #[command(alias = "enroll")]
-    Enrol {
-        /// Enrolment token from `forge agents invite`
-        token: String,
-        /// Data directory of the agent
-        #[arg(long)]
-        data: PathBuf,
-    },
-    /// Run an agent, enrolling it first if necessary; on SIGTERM or Ctrl-C, it finishes its current shards and exits
-    #[command(after_help = agent::EXAMPLES)]
-    Run {
-        /// Data directory, which keeps the agent's identity across restarts [default: a temporary one]
-        #[arg(long)]
-        data: Option<PathBuf>,
-        #[command(flatten)]
-        lifecycle: agent::Lifecycle,
-        /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
-        #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
-        hub: Option<forge_agent::PreferredHub>,
-        /// Host name to report [default: this machine's]
-        #[arg(long, value_name = "NAME", value_parser = host_name)]
-        hostname: Option<String>,
-        /// Cores to offer; most shards take one [default: all that this process may use]
-        #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
-        slots: Option<u32>,
-        /// Memory to offer, e.g. 16GiB [default: the machine's memory or the cgroup's limit]
-        #[arg(long, value_name = "SIZE")]
-        memory: Option<bytesize::ByteSize>,
-        /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
-        #[arg(long, value_name = "SIZE")]
-        disk: Option<bytesize::ByteSize>,
-        /// Accept only jobs of this kind (repeatable) [default: all]
-        #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds())]
-        kinds: Vec<String>,
-        #[command(flatten)]
-        commands: agent::Commands,
-        /// Region to advertise, e.g. eu
-        #[arg(long)]
-        region: Option<String>,
-        /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected with nvidia-smi)
-        #[arg(long, value_parser = gpus)]
-        gpu: Option<String>,
-        /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
-        #[arg(long)]
-        software: Vec<String>,
-        /// Return plausible but wrong results; used by `forge demo` to exercise verification
-        #[arg(long, hide = true, requires = "data")]
-        lie: bool,
-    },
-    /// Rotate the key of a stopped agent, for example after a suspected leak
-    ReplaceKey {
-        /// Data directory of the agent
-        #[arg(long)]
-        data: PathBuf,
-    },
-    /// Show this agent's state, trust level and earnings, and why it is idle
-    Status {
-        /// Data directory of the agent
-        #[arg(long)]
-        data: PathBuf,
-    },
-}
-
-const NO_GPU: &str = "none";
-
-fn host_name(text: &str) -> Result<String, &'static str> {
-    (1..=NAME_BYTES_MAX).contains(&text.len()).then(|| text.into()).ok_or("expected 1 to 255 bytes")
-}
-
-fn gpus(text: &str) -> Result<String, &'static str> {
-    let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0 && gpus.model != Gpus::ANY);
-    gpus.map(|gpus| gpus.to_string()).ok_or("expected MODEL or MODEL:COUNT:MEMORY, such as a100:4:80GiB")
 }
 
 pub(super) fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
@@ -332,6 +261,14 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &next);
             Ok(0)
         }
+        HubVerb::Start { data, addresses } => {
+            let (data, mut flags) = (
+                data.map_or_else(crate::local::team::default_directory, Ok)?,
+                RunFlags { addresses, ..RunFlags::default() },
+            );
+            block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
+            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, true))?
+        }
         HubVerb::Key { data } => {
             let key = block(admin_key::create(&data))?.map_err(anyhow::Error::from)?;
             let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
@@ -354,7 +291,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             Ok(0)
         }
         HubVerb::Run { data, flags } => {
-            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output))?
+            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, false))?
         }
     }
 }
@@ -376,80 +313,6 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     Ok(format!("forge context add {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }
 
-pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
-    init_logging(if matches!(verb, AgentVerb::Run { .. }) { "info" } else { "warn" }, global.verbose);
-    match verb {
-        AgentVerb::Enrol { token, data } => {
-            let enrolled = block(forge_agent::Fleet::default().enrol(&token, &data))?.map_err(enrol_failure)?;
-            output::json(&json!({"agent": enrolled.agent.to_string(), "provider": enrolled.provider.to_string()}));
-            Ok(0)
-        }
-        AgentVerb::ReplaceKey { data } => {
-            let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
-                ReplaceKeyError::Hub(error) => enrol_failure(error),
-                ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
-                ReplaceKeyError::Rejected(rejection) => Failure::new(AUTH, rejection.code(), error.to_string()),
-                _ => Failure::from(anyhow::Error::from(error)),
-            })?;
-            output::json(&json!({"agent": stored.agent.to_string(), "provider": stored.provider.to_string()}));
-            Ok(0)
-        }
-        AgentVerb::Status { data } => {
-            let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
-            output::object(global.output, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
-            Ok(0)
-        }
-        AgentVerb::Run {
-            data,
-            lifecycle,
-            hub,
-            hostname,
-            slots,
-            memory,
-            disk,
-            kinds,
-            commands,
-            region,
-            gpu,
-            software,
-            lie,
-        } => {
-            let options = lifecycle.options(data.as_deref())?;
-            let runtime = Runtime::new().map_err(anyhow::Error::from)?;
-            let stop_requests = runtime.block_on(async { agent::stop_requests() }).map_err(anyhow::Error::from)?;
-            let (data, _temporary) = agent::data_directory(data)?;
-            if lie && !has_only_local_hubs(&data)? {
-                return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
-            }
-            let mut config = AgentConfig::new(data);
-            config.hub = hub;
-            config.host = hostname.unwrap_or(config.host);
-            config.slots = slots.unwrap_or(config.slots);
-            config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
-            config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
-            config.kinds = kinds;
-            commands.configure(&mut config)?;
-            config.region = region.unwrap_or_default();
-            config.gpu = gpu.or_else(forge_agent::machine::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
-            config.software = software;
-            if lie {
-                config.registry = Registry::dishonest();
-            }
-            let outcome = runtime.block_on(agent::run(config, options, stop_requests));
-            // A DNS lookup that hangs must not hold up the exit.
-            runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
-            outcome.map(|()| 0).map_err(run_failure)
-        }
-    }
-}
-
-/// Returns whether every hub node known to the agent has a loopback address.
-fn has_only_local_hubs(agent: &Path) -> Result<bool, Failure> {
-    let stored = Stored::load(agent).map_err(anyhow::Error::from)?;
-    let is_local = |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
-    Ok(stored.hubs.iter().all(|hub| is_local(&hub.address)))
-}
-
 fn init_failure(error: anyhow::Error) -> Failure {
     let detail = format!("{error:#}");
     match error.downcast_ref::<InitError>() {
@@ -469,30 +332,4 @@ fn init_failure(error: anyhow::Error) -> Failure {
 fn recover_failure(error: RecoverError) -> Failure {
     let detail = format!("{:#}", anyhow::Error::new(error));
     Failure::new(CONFLICT, "recovery-failed", detail)
-}
-
-fn run_failure(error: RunError) -> Failure {
-    let detail = error.to_string();
-    match error {
-        RunError::Enrol(error) => enrol_failure(error),
-        RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent-unknown", detail)
-            .with_fix("run it with --token or --token-file to enrol it again"),
-        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail),
-        RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent-duplicate", detail),
-        RunError::InUse(_) => Failure::new(CONFLICT, "data-directory-in-use", detail),
-        RunError::OtherCluster(_) => Failure::usage(detail),
-        RunError::NeverConnected => Failure::new(UNAVAILABLE, "unreachable", detail),
-        other => Failure::from(anyhow::Error::from(other)),
-    }
-}
-
-fn enrol_failure(error: EnrolError) -> Failure {
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    let detail = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
-    match &error {
-        EnrolError::Rejected(_) => Failure::new(AUTH, error.code().unwrap_or("rejected"), detail),
-        EnrolError::Token(_) | EnrolError::NodeToken | EnrolError::Enrolled { .. } => Failure::usage(detail),
-        EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
-        _ => Failure::from(anyhow::Error::from(error)),
-    }
 }

@@ -1,5 +1,6 @@
 //! Command implementations, one module per command group.
 
+pub mod agent;
 pub mod agents;
 pub mod args;
 pub mod backup;
@@ -10,6 +11,7 @@ pub mod dashboard;
 mod deletion;
 mod export;
 pub mod help;
+pub mod invite;
 pub mod job;
 mod journal;
 pub mod key;
@@ -38,6 +40,7 @@ pub fn run(cli: Cli) -> CommandResult {
     let Cli { global, command } = cli;
     match command {
         TopLevel::Context(verb) => context::run(&global, verb),
+        TopLevel::Join { invitation } => local::block(invite::join(global, &invitation))?,
         TopLevel::Dev(args) => local::run_dev(&global, args),
         TopLevel::Demo(options) => local::run_demo(&options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
@@ -50,7 +53,7 @@ pub fn run(cli: Cli) -> CommandResult {
             offline::run(global.output, &[file], None, until.map(EventIndex), true)
         }
         TopLevel::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
-        TopLevel::Agent(verb) => local::run_agent(&global, verb),
+        TopLevel::Agent(verb) => agent::run(&global, verb),
         TopLevel::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "forge", &mut script);
@@ -95,10 +98,12 @@ async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
 async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
     match command {
         TopLevel::Run(options) => run::run(session, &options).await,
+        TopLevel::Resolve(options) => crate::software::resolve(session, options).await,
         TopLevel::Submit(submit) => job::submit(session, submit).await,
         TopLevel::Watch(argument) => job::watch(session, &argument.id).await,
         TopLevel::Explain { id } => explain::run(session, &id).await,
         TopLevel::Jobs(list) => job::run(session, job::Verb::List(list)).await,
+        TopLevel::Invite(options) => invite::invite(session, options).await,
         TopLevel::Top => top::run(session).await,
         TopLevel::Dashboard(options) => dashboard::run(session, &options).await,
         TopLevel::Job(verb) => job::run(session, verb).await,
@@ -115,6 +120,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Ledger(verb) => ledger::run(session, verb).await,
         TopLevel::Context(_)
         | TopLevel::Completions { .. }
+        | TopLevel::Join { .. }
         | TopLevel::Dev(_)
         | TopLevel::Demo(_)
         | TopLevel::Hub(_)

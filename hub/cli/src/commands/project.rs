@@ -47,8 +47,8 @@ pub enum Verb {
     },
     /// Show or change a project's quota
     #[command(
-        after_help = "Examples:\n  forge project quota p7\n  forge project quota p7 --shards 200 --credits 500\n  \
-                            forge project quota p7 --shards none"
+        after_help = "Examples:\n  forge project quota ocean\n  forge project quota ocean --shards 200 --credits 500\n  \
+                            forge project quota ocean --shards none"
     )]
     Quota {
         /// Project ID or name
@@ -85,7 +85,7 @@ Examples:
         id: String,
     },
     /// Issue credits to a project
-    #[command(after_help = "Examples:\n  forge project credits p7 1000 --reference invoice-12")]
+    #[command(after_help = "Examples:\n  forge project credits ocean 1000 --reference invoice-12")]
     Credits {
         /// Project ID or name
         id: String,
@@ -193,7 +193,7 @@ const PROJECT: &[Column<Project>] = &[
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
     column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
-    field!("PROVIDERS", allowed_providers),
+    field!("PROVIDERS", allowed_provider_names),
     wide(column("MEMORY USED", |project| bytes(project.vmem.used_bytes))),
 ];
 

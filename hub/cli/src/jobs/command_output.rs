@@ -36,7 +36,7 @@ pub fn command(spec: &Spec) -> String {
     join(&spec.argv, " ", |word| shell_word(word).into_owned())
 }
 
-/// Formats the spec as options of `forge run`, omitting defaults and the input files.
+/// Formats the spec as options of `forge run`, omitting defaults and the shared inputs.
 pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     let axis = |axis: &Axis| match axis {
         Axis::Values { name, values } if values.len() > VALUES_MAX => {
@@ -50,6 +50,7 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
         }
     };
     let mut options: Vec<(&str, String)> = spec.each.iter().map(|each| ("each", axis(each))).collect();
+    options.extend(spec.task_inputs.iter().map(|input| ("input", input.clone())));
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
     options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));
     options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));

@@ -15,6 +15,7 @@ const COLUMNS: &[Column<Explanation>] = &[
     field!("summary", headline),
     wide(field!("reason", reason)),
     column("cost", |explanation| join(&explanation.cost, "", ToString::to_string)),
+    column("reuse", |explanation| explanation.reuse.join("\n")),
     column("last failure", |explanation| {
         // The summary of a job that has failed already quotes it.
         let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);

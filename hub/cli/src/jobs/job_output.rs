@@ -59,6 +59,7 @@ impl View {
 const DETAILS: &[Column<View>] = &[
     field!("job", job.id),
     column("name", |view| view.job.name.clone().unwrap_or_default()),
+    column("owner", |view| view.job.owner.clone().unwrap_or_default()),
     column("labels", labels),
     field!("kind", job.kind),
     column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
@@ -72,7 +73,11 @@ const DETAILS: &[Column<View>] = &[
         join(limits, "", |limits| wrapped(&flags::show(&limit_fields(), limits)))
     }),
     column("inputs", inputs),
-    column("after", dependencies),
+    column("after", |view| dependencies(view, false)),
+    column("after any", |view| dependencies(view, true)),
+    column("reuses", |view| {
+        join(view.job.after.iter().find(|dependency| dependency.reuse), "", |reused| reused.job.clone())
+    }),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| match view.diagnosis.scheduling {
         Some(_) => String::new(),
@@ -97,7 +102,7 @@ const DETAILS: &[Column<View>] = &[
     field!("submitted", job.created_at),
     wide(column("metadata", metadata)),
     wide(field!("priority", job.priority)),
-    field!("project", job.project),
+    column("project", project),
     wide(field!("plan", job.plan_digest)),
     wide(field!("last event", job.updated_index)),
 ];
@@ -105,6 +110,7 @@ const DETAILS: &[Column<View>] = &[
 const LIST: &[Column<View>] = &[
     field!("ID", job.id),
     field!("NAME", job.name),
+    field!("OWNER", job.owner),
     field!("KIND", job.kind),
     with_symbol(field!("STATE", job.state)),
     column("PROGRESS", percent),
@@ -114,7 +120,7 @@ const LIST: &[Column<View>] = &[
     wide(column("LABELS", labels)),
     wide(column("SHARDS", |view| format!("{}/{}", view.job.progress.verified, view.job.progress.planned))),
     wide(field!("SUBMITTED", job.created_at)),
-    wide(field!("PROJECT", job.project)),
+    wide(column("PROJECT", project)),
 ];
 
 pub fn print(session: &Session, job: &Body<Job>) {
@@ -158,6 +164,10 @@ pub fn progress_line(job: &Job) -> String {
         return format!("not started, elapsed {elapsed}");
     }
     format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
+}
+
+fn project(view: &View) -> String {
+    view.job.project_name.clone().unwrap_or_default()
 }
 
 fn percent(view: &View) -> String {
@@ -231,9 +241,11 @@ fn inputs(view: &View) -> String {
     crate::jobs::results::file_list(lines)
 }
 
-/// Formats the dependencies as values of `--after`.
-fn dependencies(view: &View) -> String {
-    let dependencies = view.job.after.iter().map(|dependency| match &dependency.folder {
+/// Formats the dependencies as values of `--after` or of `--after-any`.
+fn dependencies(view: &View, accepts_failure: bool) -> String {
+    let dependencies = view.job.after.iter().filter(|dependency| dependency.accepts_failure == accepts_failure);
+    let dependencies = dependencies.filter(|dependency| !dependency.reuse || dependency.folder.is_some());
+    let dependencies = dependencies.map(|dependency| match &dependency.folder {
         Some(folder) if *folder != dependency.job => format!("{}={folder}", dependency.job),
         _ => dependency.job.clone(),
     });

@@ -81,7 +81,7 @@ impl Lifecycle {
             return Err(Failure::usage(
                 "the agent needs an enrolment token, or a data directory in which it has enrolled",
             )
-            .with_fix("pass --token, --token-file or --data; `forge agents invite` creates a token"));
+            .with_fix("pass --token, --token-file or --data; `forge invite --agent` prints a line with a token"));
         }
         Ok(RunOptions { token, idle_timeout: exit_when_idle, time_limit, drain_timeout })
     }
@@ -105,6 +105,9 @@ pub struct Commands {
     /// Give this environment variable, or the contents of a file, to a project's jobs that ask for it with `forge run --secret NAME`; the hub learns only the name (repeatable)
     #[arg(long, value_name = "[PROJECT:]NAME[=@FILE]", requires = "allow_commands")]
     secret: Vec<String>,
+    /// Offer this folder to a project's jobs that ask for it with `forge run --volume NAME`; it is read-only without :rw (repeatable)
+    #[arg(long, value_name = "[PROJECT:]NAME=PATH[:rw]", requires = "allow_commands")]
+    volume: Vec<String>,
     /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
@@ -142,7 +145,9 @@ impl Commands {
             runner::grant(path);
         }
         config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
-        config.commands = CommandConsent { projects, network, unconfined, secrets: Vec::new() };
+        runner::hide(&config.data);
+        config.volumes = forge_agent::executors::Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
+        config.commands = CommandConsent { projects, network, unconfined, ..CommandConsent::default() };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.skips_command_sandbox = self.no_command_sandbox;
         config.pythons = pythons(&self.python)?;

@@ -5,7 +5,7 @@ use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
 use forge_agent::Python;
-use forge_agent::executors::Secrets;
+use forge_agent::executors::{Secrets, Volumes};
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
@@ -51,12 +51,18 @@ pub struct DevOptions {
     /// Run commands even if this machine cannot confine them; they can then access everything that their user can
     #[arg(long)]
     pub allow_unconfined: bool,
+    /// Run Python functions like a process pool: as you, with your files, environment and network
+    #[arg(long, requires = "allow_unconfined")]
+    pub no_python_sandbox: bool,
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH")]
     pub python: Vec<PathBuf>,
     /// Give this environment variable, or the contents of a file, to the jobs that ask for it with `forge run --secret NAME` (repeatable)
     #[arg(long, value_name = "NAME[=@FILE]")]
     pub secret: Vec<String>,
+    /// Offer this folder to the jobs that ask for it with `forge run --volume NAME`; it is read-only without :rw (repeatable)
+    #[arg(long, value_name = "NAME=PATH[:rw]")]
+    pub volume: Vec<String>,
     /// Data directory; state is kept across restarts
     #[arg(long, default_value = "./.forge-dev")]
     pub data: PathBuf,
@@ -224,9 +230,11 @@ async fn start_agents(
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
-            config.commands = CommandConsent { projects, network: true, unconfined, secrets: Vec::new() };
+            config.commands = CommandConsent { projects, network: true, unconfined, ..CommandConsent::default() };
             config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
+            config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.pythons = pythons.to_vec();
+            config.skips_python_sandbox = options.no_python_sandbox;
             config.gpu = forge_agent::machine::nvidia_gpus();
         }
         agents.push(fleet.start(config).await?);

@@ -1,7 +1,7 @@
-//! `forge hub init` and `forge hub run`.
+//! `forge hub init`, `forge hub start` and `forge hub run`.
 
 use super::ready::Ready;
-use super::signal;
+use super::{signal, team};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
 use crate::terminal::output::{self, Format};
 use crate::terminal::stdio;
@@ -182,6 +182,19 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
     }
 }
 
+/// Creates a team's hub, unless `data` has a node already. That consumes the addresses in `flags`.
+///
+/// # Errors
+/// Fails with [`init::InitError`], or if the port is in use.
+pub async fn create_if_missing(data: &Path, flags: &mut RunFlags) -> Result<()> {
+    if data_dir::holds_a_node(data) {
+        return Ok(());
+    }
+    let mut addresses = std::mem::take(&mut flags.addresses);
+    addresses.listen.get_or_insert(SocketAddr::from(([0, 0, 0, 0], REST_PORT)));
+    team::create(data, InitFlags { addresses, ..InitFlags::default() }.settings()).await
+}
+
 /// Loads the node's configuration and applies the flags to it.
 ///
 /// # Errors
@@ -222,11 +235,12 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
     advice.fix.iter().fold(failure, |failure, fix| failure.with_fix(fix))
 }
 
-/// Runs a node until SIGTERM or SIGINT, and returns the exit code. Prints a line once REST is ready.
+/// Runs a node until SIGTERM or SIGINT, and returns the exit code. Prints a line once REST is ready, or the next
+/// steps if it `is_for_team`.
 ///
 /// # Errors
 /// Fails if the node cannot start, or the cluster refuses it.
-pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult {
+pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: bool) -> CommandResult {
     let mut shutdown = std::pin::pin!(signal::shutdown().context("installing signal handlers")?);
     let mut hangups = signal::hangups().context("installing signal handlers")?;
     let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
@@ -245,8 +259,15 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
         }
         std::future::pending::<std::convert::Infallible>().await
     };
+    let set_up = tokio::select! {
+        biased;
+        () = &mut shutdown, if is_for_team => exit_now(0),
+        set_up = team::set_up(data, node.url()), if is_for_team => set_up?,
+        else => None,
+    };
     let line = Ready {
-        context: node.name.clone(),
+        context: set_up.as_ref().map_or(&node.name, |set_up| &set_up.context).clone(),
+        agent_command: set_up.as_ref().map(|set_up| set_up.agent_command.clone()),
         url: node.url(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
@@ -257,6 +278,8 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format) -> CommandResult
     };
     if output.is_json() {
         output::json(&line);
+    } else if is_for_team {
+        team::print_banner(&line.url, data, set_up.as_ref());
     } else {
         output::err(&format!(" node {}  REST {}  agents {}/udp", node.hub.node(), node.url(), node.listen.agents));
     }

@@ -9,3 +9,4 @@ pub mod offline;
 pub mod ready;
 pub mod serve;
 pub mod signal;
+pub mod team;

@@ -26,6 +26,9 @@ pub struct Ready {
     /// Set only by `forge hub run`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// The command that adds an agent. Set only when `forge hub start` has created the hub.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent_command: Option<String>,
 }
 
 impl Ready {

@@ -118,6 +118,21 @@ impl Contexts {
         })
     }
 
+    /// Adds a context as `base`, or as `base-2` and so on if that has another key, and switches to it. Returns its name.
+    pub fn add(base: &str, context: Context) -> Result<String, Failure> {
+        let (mut name, mut number) = (base.to_owned(), 1);
+        Contexts::change(|contexts| {
+            while contexts.contexts.get(&name).is_some_and(|known| known.key != context.key) {
+                number += 1;
+                name = format!("{base}-{number}");
+            }
+            contexts.contexts.insert(name.clone(), context);
+            contexts.current = Some(name.clone());
+            true
+        })?;
+        Ok(name)
+    }
+
     /// Saves the node URLs advertised by a cluster, if they have changed.
     pub fn save_nodes(name: &str, nodes: Vec<String>) -> Result<(), Failure> {
         let is_new = |context: &Context| !nodes.is_empty() && context.discovered != nodes;

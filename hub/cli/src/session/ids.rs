@@ -1,4 +1,6 @@
 //! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, a name, or a unique name prefix.
+//!
+//! Only an ID can refer to somebody else's job.
 
 use crate::terminal::fail::Failure;
 use crate::terminal::output::join;
@@ -43,6 +45,8 @@ struct Named {
     id: String,
     #[serde(alias = "label", alias = "host")]
     name: Option<String>,
+    /// Set for an agent that is connected.
+    node: Option<String>,
 }
 
 impl Resource {
@@ -61,27 +65,37 @@ impl Resource {
             return Err(Failure::usage(format!("{text} is a sweep, but this needs a single job")).with_fix(fix));
         }
         let newest = async |filter: &str, value: Option<&str>, count: usize| {
-            let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from))]);
+            let path = path(
+                &format!("/v1/{name}s?order=desc"),
+                &[(filter, value.map(String::from)), ("owner", is_job.then(|| "self".into()))],
+            );
             Ok::<_, Failure>(client.list::<Named>(&path, count).await?.data)
         };
         if text == "last" {
-            let last = newest("key", is_job.then_some("self"), 1).await?.pop();
-            let missing =
-                if is_job { "this API key has not submitted any jobs".into() } else { format!("no {name}s found") };
+            let last = newest("name", None, 1).await?.pop();
+            let missing = if is_job { "you have not submitted any jobs".into() } else { format!("no {name}s found") };
             return last.map(|last| last.id.clone()).ok_or_else(|| Failure::not_found(missing));
         }
-        let not_found = || Failure::not_found(format!("{name} `{text}` not found"));
+        let not_found = || match is_job {
+            true => Failure::not_found(format!("job `{text}` not found among your own"))
+                .with_fix("for a colleague's job, use its ID from `forge jobs`"),
+            false => Failure::not_found(format!("{name} `{text}` not found")),
+        };
         // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
-        let count = if is_job { 1 } else { CANDIDATES_MAX };
+        let count = if is_job { 1 } else { usize::MAX };
         let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
+        // A machine without a data directory is a new agent after each restart.
+        if found.iter().any(|agent| agent.node.is_some()) {
+            found.retain(|agent| agent.node.is_some());
+        }
         // `node1` must never mean `node17`.
         if found.is_empty() && name != AGENT.name {
             // Only jobs support a prefix filter. The other lists are short enough to search locally.
             let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
             found = newest("name_prefix", is_job.then_some(text), count).await?;
             found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
-            found.truncate(CANDIDATES_MAX);
         }
+        found.truncate(CANDIDATES_MAX);
         match found.as_slice() {
             [] => Err(not_found()),
             [only] => Ok(only.id.clone()),

@@ -2,6 +2,7 @@
 
 pub mod contexts;
 pub mod ids;
+pub mod invitation;
 
 use crate::arguments::global::Global;
 use crate::arguments::time::now;
@@ -9,9 +10,11 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::notices::Notices;
 use crate::terminal::output::{self, Column};
 use contexts::Context;
+use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_client::{Body, Client, Config, Request};
-use forge_event::Timestamp;
+use forge_event::{Digest, Timestamp};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What a command needs to talk to a hub.
@@ -50,6 +53,23 @@ impl Session {
     /// Returns the time that responses refer to: the current time, unless `--at` was given.
     pub fn as_of(&self) -> Timestamp {
         self.notices.as_of.get().copied().unwrap_or_else(now)
+    }
+
+    /// Returns those of the blobs that the project does not have.
+    pub async fn missing_blobs(&self, digests: &[Digest]) -> Result<BTreeSet<Digest>, Failure> {
+        let mut missing = BTreeSet::new();
+        for digests in digests.chunks(DIGESTS_MAX) {
+            let request = Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec() });
+            missing.extend(
+                self.client
+                    .json::<MissingBlobs>(request)
+                    .await?
+                    .missing
+                    .iter()
+                    .flat_map(|digest| digest.parse::<Digest>()),
+            );
+        }
+        Ok(missing)
     }
 
     /// Sends a request and prints the object that it returns.

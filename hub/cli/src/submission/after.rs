@@ -14,6 +14,9 @@ pub struct After {
     /// defaults to its ID and may be `.`, or empty for no files
     #[arg(long = "after", value_name = "JOB[=FOLDER]")]
     after: Vec<String>,
+    /// Like --after, but if that job fails, go on with what succeeded
+    #[arg(long, value_name = "JOB[=FOLDER]")]
+    after_any: Vec<String>,
 }
 
 impl After {
@@ -22,12 +25,20 @@ impl After {
     /// A sweep stands for all of its jobs, each with a subfolder that is named after it.
     pub async fn resolve(&self, client: &Client) -> Result<Option<Vec<DependencyRequest>>, Failure> {
         let mut dependencies = Vec::new();
-        for text in &self.after {
+        let lenient = self.after_any.iter().map(|text| (text, Some(true)));
+        for (text, accepts_failure) in self.after.iter().map(|text| (text, None)).chain(lenient) {
             let (name, folder) = split(text);
             if !ids::is_sweep(name) {
                 let job = ids::JOB.find(client, name).await?;
-                check_can_succeed(client, &job).await?;
-                dependencies.push(DependencyRequest { job, folder: folder.map(String::from) });
+                if accepts_failure.is_none() {
+                    check_can_succeed(client, &job).await?;
+                }
+                dependencies.push(DependencyRequest {
+                    job,
+                    folder: folder.map(String::from),
+                    accepts_failure,
+                    reuse: None,
+                });
                 continue;
             }
             let sweep = sweep::get(client, name).await?.into_inner();
@@ -35,13 +46,13 @@ impl After {
                 let fix = "submit the rest, or name each job with its own `--after`";
                 return Err(Failure::usage(format!("sweep {name} is incomplete: {shortfall}")).with_fix(fix));
             }
-            if let Some(row) = sweep.rows.iter().find(|row| is_unsuccessful(row.state)) {
+            if let Some(row) = sweep.rows.iter().find(|row| is_unsuccessful(row.state) && accepts_failure.is_none()) {
                 let fix = format!("run `forge job retry {name}`, then repeat this command");
                 return Err(dependency_failed(&format!("{} of sweep {name}", row.job), row.state).with_fix(fix));
             }
             dependencies.extend(sweep.rows.into_iter().map(|row| {
                 let folder = folder.map(|folder| subfolder(folder, &row.job));
-                DependencyRequest { job: row.job, folder }
+                DependencyRequest { job: row.job, folder, accepts_failure, reuse: None }
             }));
         }
         Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))
@@ -49,7 +60,7 @@ impl After {
 }
 
 /// Rejects a job that has failed or was cancelled. The hub would too, but only after the inputs have been uploaded.
-async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
+pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
     let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await.map_err(Failure::from) {
         // Submitting does not require the right to read, and the hub reports an unknown job itself.
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
@@ -61,7 +72,8 @@ async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
     let failed = if job.tasks.is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
     Err(dependency_failed(id, job.state)
         .with_fix(format!("`forge job retry {id}{failed}` runs it again as a new job, and prints the new ID"))
-        .with_fix(format!("then repeat this command with that ID in place of {id}")))
+        .with_fix(format!("then repeat this command with that ID in place of {id}"))
+        .with_fix(format!("or go on with what has succeeded: `--after-any {id}`")))
 }
 
 fn is_unsuccessful(state: JobState) -> bool {
@@ -69,11 +81,7 @@ fn is_unsuccessful(state: JobState) -> bool {
 }
 
 fn dependency_failed(job: &str, state: JobState) -> Failure {
-    Failure::new(
-        USAGE,
-        "dependency-failed",
-        format!("`--after` needs a job that can succeed, but {job} {}", state.outcome()),
-    )
+    Failure::new(USAGE, "dependency-failed", format!("a dependency has to succeed, but {job} {}", state.outcome()))
 }
 
 /// Splits `JOB=FOLDER`, and drops what a shell's completion adds around the folder.

@@ -212,7 +212,7 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
             "if a majority of nodes is permanently lost, see `forge hub recover --help`",
         ],
         None if failed.problem.is_some() => &[],
-        None => &["start a local hub with `forge dev`, or switch hubs with `forge context use NAME`"],
+        None => &["start a hub with `forge dev` or `forge hub start`, or switch hubs with `forge context use NAME`"],
     };
     let code = if failed.is_leaderless() { Code::NoLeader.name() } else { UNREACHABLE };
     let failure =

@@ -12,6 +12,7 @@ mod interruption;
 mod pruning;
 mod run;
 mod sweeps;
+mod team;
 mod terminal;
 
 use serde_json::{Value, json};

@@ -45,7 +45,11 @@ pub async fn section(session: &Session, job: &Job) -> Result<Markup, Problem> {
                 @if awaited > 0 {
                     p {
                         "Waiting for " (grouped(awaited)) " of " (grouped(count))
-                        ". This job starts once all have succeeded, and fails if one does not."
+                        "."
+                        @if job.after.iter().all(|dependency| !dependency.accepts_failure) {
+                            " This job starts once all have succeeded, and fails if one does not."
+                        }
+
                     }
                 }
                 (table(&COLUMNS, rows))

@@ -70,7 +70,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let details = html! {
         (status(job.state.name()))
         span class="id" { (job.id) }
-        span { "Submitted " (session.clock.minutes(&job.created_at)) }
+        span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
         @if let Some(sweep) = sweep::link_from(&session, &job) { span { (sweep) } }
     };
     let actions = if session.may_change(Scope::JobsWrite) {

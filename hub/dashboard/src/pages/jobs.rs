@@ -39,11 +39,12 @@ const TABS: [(&str, &[JobState]); 6] = [
     ("Failed", &[JobState::Failed]),
     ("Cancelled", &[JobState::Cancelled]),
 ];
-const COLUMNS: [(&str, &str); 9] = [
+const COLUMNS: [(&str, &str); 10] = [
     ("Name", ""),
     ("ID", "hide-sm"),
     ("State", ""),
     ("Summary", ""),
+    ("Owner", "hide-sm"),
     ("Kind", "hide-sm"),
     ("Labels", "hide-md"),
     ("Duration", "num hide-sm"),
@@ -227,6 +228,7 @@ fn row(session: &Session, job: &Job) -> Markup {
             td class="id muted hide-sm" { (job.id) }
             td { (status(job.state.name())) }
             td class="wrap" { (job_summary(job)) small class="show-sm" { (spent) " credits, " (submitted) } }
+            td class="hide-sm" { (job.owner.as_deref().unwrap_or_default()) }
             td class="hide-sm" { (job.kind) }
             td class="hide-md" { (label_links(job)) }
             td class="num hide-sm" { (duration(session, job)) }

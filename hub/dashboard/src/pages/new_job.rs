@@ -130,7 +130,13 @@ fn parse(form: &Form) -> JobRequest {
     let after = form.get("after").split(',').filter(|entry| !entry.trim().is_empty()).map(|entry| {
         let (job, folder) =
             entry.split_once('=').map_or((entry, None), |(job, folder)| (job, Some(folder.trim().into())));
-        DependencyRequest { job: job.trim().into(), folder }
+        let known = base.after.iter().flatten().find(|known| known.job == job.trim());
+        DependencyRequest {
+            job: job.trim().into(),
+            folder,
+            accepts_failure: known.and_then(|known| known.accepts_failure),
+            reuse: known.and_then(|known| known.reuse),
+        }
     });
     JobRequest {
         requirements: Some(RequirementsRequest {
@@ -289,7 +295,7 @@ fn help(error: Option<&str>, text: Markup) -> Markup {
 /// Renders the fields that all kinds have in common.
 fn job_options(draft: &Draft) -> Markup {
     let JobRequest { name, labels, priority, verify, after, .. } = &draft.request;
-    let dependency = |DependencyRequest { job, folder }: &DependencyRequest| match folder {
+    let dependency = |DependencyRequest { job, folder, .. }: &DependencyRequest| match folder {
         Some(folder) if draft.is_command() && folder != job => format!("{job}={folder}"),
         _ => job.clone(),
     };

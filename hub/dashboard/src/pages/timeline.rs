@@ -40,6 +40,8 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     for attempt in &attempts {
         by_agent.entry(&attempt.agent).or_default().push(attempt);
     }
+    let hosts =
+        BTreeMap::from_iter(shards.iter().filter_map(|shard| shard.agent.as_deref().zip(shard.host.as_deref())));
     let mut agents: Vec<_> = by_agent.into_iter().collect();
     agents.sort_by_key(|(_, attempts)| Reverse((lost_count(attempts) > 0, attempts.len())));
     let stats = Properties::new()
@@ -77,7 +79,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
                         @for (agent, attempts) in agents.iter().take(AGENTS_MAX) {
                             @let segments: Vec<_> = attempts.iter().map(|attempt| segment(attempt, &period)).collect();
                             tr {
-                                th scope="row" { (id_link(session, agent)) }
+                                th scope="row" { @if let Some(host) = hosts.get(agent) { (host) " " } (id_link(session, agent)) }
                                 td class="wide" { (lane(&segments)) }
                                 td class="num" { (grouped(attempts.len() as u64)) }
                                 td class="num hide-sm" { (format_seconds(median_seconds(attempts))) }

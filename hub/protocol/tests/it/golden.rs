@@ -28,6 +28,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
             network: true,
             unconfined: false,
             secrets: vec![("ocean".into(), "TOKEN".into())],
+            volumes: vec![("ocean".into(), "grids".into())],
         },
         time_left: None,
     };

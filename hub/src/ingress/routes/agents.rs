@@ -113,9 +113,9 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let fact = requests::enrolment(&body, now, token.digest())?;
     let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
     let id = committed.index;
-    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| Enrolment::of(id, e, now)));
+    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| Enrolment::of(id, e, w, now)));
     // This node may not have applied the event yet.
-    let mut enrolment = known.unwrap_or_else(|| Enrolment::of(id, &EnrolmentRecord::new(fact), now));
+    let mut enrolment = known.unwrap_or_else(|| hub.read(|w| Enrolment::of(id, &EnrolmentRecord::new(fact), w, now)));
     enrolment.token = (!committed.replayed).then(|| token.encode());
     Ok(request.created(&committed, None, &enrolment))
 }

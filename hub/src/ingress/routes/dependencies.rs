@@ -6,7 +6,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::view::retired_problem;
 use crate::ingress::work;
-use crate::job_files::SucceededJob;
+use crate::job_files::FinishedJob;
 use crate::storage::blobs::View;
 use forge_adapters::command::EntryKind;
 use forge_adapters::faults::{excerpt, suggestion};
@@ -25,7 +25,7 @@ const LISTED_FILES_MAX: usize = 8;
 /// Size of the parts in which a file is copied.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Checks a submission's dependencies, including retired ones, and marks those that have succeeded.
+/// Checks a submission's dependencies, including retired ones, and marks those that are met.
 ///
 /// # Errors
 /// 422 if one is not a job of the project, or can no longer succeed.
@@ -37,9 +37,9 @@ pub async fn look_up(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<()
     let ids: Vec<JobId> = fact.after.iter().map(|dependency| dependency.job).collect();
     let check = |world: &World| -> Result<(), Rejection> {
         for (position, dependency) in fact.after.iter_mut().enumerate() {
-            dependency.has_succeeded = false;
+            dependency.is_met = false;
             rules::check_dependency(world, fact.project, position, dependency)?;
-            dependency.has_succeeded = world.jobs[dependency.job].state == JobState::Succeeded;
+            dependency.is_met = world.jobs[dependency.job].state.is_final();
         }
         Ok(())
     };
@@ -177,12 +177,12 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<SucceededJob, Problem> {
+    fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<FinishedJob, Problem> {
         let state = |world: &World| world.jobs.get(id).filter(|job| job.project() == self.project).map(|job| job.state);
         let reject = |code, detail, remedy: Remedy| Err(invalid(pointer, code, detail, None).with_remedies([remedy]));
         match self.hub.read_jobs(&[id], state).map_err(retired_problem)? {
             Some(JobState::Succeeded) => {
-                if let Some(job) = SucceededJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
+                if let Some(job) = FinishedJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
                     return Ok(job);
                 }
             }

@@ -64,6 +64,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::LeasesRenewed(_)
         | Event::TasksAdded(_)
         | Event::TasksCancelRequested(_)
+        | Event::TasksReused(_)
         | Event::TasksCancelled(_)
         | Event::AttemptsObserved(_)
         | Event::AttemptSalvaged(_)

@@ -129,7 +129,8 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let Retry { request: mut again, is_failed_only } =
-            change::retry(&body, job, &known.submitted, known.tasks.is_some()).map_err(Problem::fields)?;
+            change::retry(&body, job, &known.submitted, known.tasks.is_some().then_some(known.succeeded_task_count))
+                .map_err(Problem::fields)?;
         if let Some(env) = &env {
             again["spec"]["env"] = env.clone();
         }

@@ -30,14 +30,15 @@ struct JobFilter {
     /// Lowercased.
     search: Option<String>,
     key: Option<KeyId>,
+    owner: Option<String>,
     labels: Vec<(String, String)>,
     created_after: Option<Timestamp>,
     created_before: Option<Timestamp>,
 }
 
 impl JobFilter {
-    const PARAMETERS: [&'static str; 8] =
-        ["state", "kind", "name", "name_prefix", "search", "key", "created_after", "created_before"];
+    const PARAMETERS: [&'static str; 9] =
+        ["state", "kind", "name", "name_prefix", "search", "key", "owner", "created_after", "created_before"];
 
     fn parse(request: &ApiRequest) -> Result<JobFilter, ApiError> {
         let project = request.project()?;
@@ -55,6 +56,10 @@ impl JobFilter {
                 "self" => Ok(request.key),
                 id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
             })?,
+            owner: request.parameter("owner").map(|owner| match owner {
+                "self" => request.hub().read(|world| world.tenants.owner(Some(request.key)).unwrap_or_default().into()),
+                name => name.into(),
+            }),
             labels: request.parameters_with_prefix("label.").map(|(name, value)| (name.into(), value.into())).collect(),
             created_after: request.parse_parameter("created_after", text::time)?,
             created_before: request.parse_parameter("created_before", text::time)?,
@@ -63,7 +68,7 @@ impl JobFilter {
 
     /// Whether the indexes of retired jobs decide all of the filter.
     fn is_indexed(&self) -> bool {
-        [&self.name, &self.name_prefix, &self.search].into_iter().all(Option::is_none)
+        [&self.name, &self.name_prefix, &self.search, &self.owner].into_iter().all(Option::is_none)
             && self.key.is_none()
             && self.labels.is_empty()
     }
@@ -73,7 +78,7 @@ impl JobFilter {
             && self.kind.as_ref().is_none_or(|wanted| wanted == kind)
     }
 
-    fn matches(&self, id: JobId, job: &JobRecord) -> bool {
+    fn matches(&self, world: &World, id: JobId, job: &JobRecord) -> bool {
         let fact = &job.submitted;
         self.matches_class(&fact.kind, job.reported_state())
             && (self.name.is_none() || fact.name == self.name)
@@ -82,6 +87,7 @@ impl JobFilter {
                 .as_ref()
                 .is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
             && self.key.is_none_or(|key| job.by.key == Some(key))
+            && self.owner.as_deref().is_none_or(|owner| world.tenants.owner(job.by.key) == Some(owner))
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
             && self.created_before.is_none_or(|time| job.created_at < time)
@@ -173,10 +179,10 @@ fn page(
     for id in filter.candidates(world, retired, paging.after, paging.descending)? {
         let id = id?;
         if let Some(job) = world.jobs.get(id) {
-            found.extend(filter.matches(id, job).then_some(id));
+            found.extend(filter.matches(world, id, job).then_some(id));
         } else {
             scanned_count += 1;
-            if let Some(record) = retired.get(id)?.filter(|record| filter.matches(id, &record.job)) {
+            if let Some(record) = retired.get(id)?.filter(|record| filter.matches(world, id, &record.job)) {
                 shown.reinstate(record);
                 found.push(id);
             }
@@ -210,7 +216,7 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
     };
     let mut reasons = Explainer(world).waiting_reasons();
     let jobs = world.jobs.of_project_from(filter.project, JobId(0)).map(|id| (id, &world.jobs[id]));
-    for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job)) {
+    for (id, job) in jobs.filter(|(id, job)| filter.matches(world, *id, job)) {
         add(&job.submitted.kind, job.reported_state(), 1, job.charged);
         if let Some(reason) = reasons.of(id, job) {
             let counts = summary.waiting.entry(reason).or_default();
@@ -231,7 +237,7 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
                 summary.complete_after = Some(record.job.created_at.to_string());
                 break;
             }
-            if filter.matches(id, &record.job) {
+            if filter.matches(world, id, &record.job) {
                 add(&record.job.submitted.kind, record.job.state, 1, record.job.charged);
             }
         }

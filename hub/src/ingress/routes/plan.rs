@@ -76,7 +76,14 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         // The parameters of tasks are checked here even if they are all in the spec, because that can take a while.
         return Ok(());
     }
-    with_adapter(request, submission, None, |adapter, fact, blobs| adapter.check_inputs(&fact.spec, blobs)).await
+    with_adapter(request, submission, None, |adapter, fact, blobs| {
+        let mut faults = adapter.check_inputs(&fact.spec, blobs).err().unwrap_or_default();
+        // The files of earlier jobs are known only when this one is planned.
+        let expects_files = fact.after.iter().any(|dependency| dependency.folder.is_some());
+        faults.retain(|fault| !expects_files || fault.code != forge_adapters::command::INPUT_MISSING);
+        if faults.is_empty() { Ok(()) } else { Err(faults) }
+    })
+    .await
 }
 
 /// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs. Those that it writes are
@@ -190,6 +197,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| metering.is_none()),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
+            slots,
             idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
         },
         rejected_agents: rejected(world, &demand, request.may_see_agents()),
@@ -232,6 +240,7 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
             Refusal::Owner => Mismatch::AgentConsent,
             Refusal::Project => Mismatch::ProjectConsent,
             Refusal::Secret => Mismatch::Secret,
+            Refusal::Volume => Mismatch::Volume,
             Refusal::Network => Mismatch::Network,
             Refusal::Quarantine => Mismatch::Quarantined,
         })

@@ -43,7 +43,13 @@ fn submitted() -> JobSubmitted {
         ]),
         priority: 5,
         allow_wait: true,
-        after: vec![Dependency { job: JobId(1800), folder: Some("fits".into()), has_succeeded: true }],
+        after: vec![Dependency {
+            job: JobId(1800),
+            folder: Some("fits".into()),
+            accepts_failure: false,
+            is_met: true,
+            is_reused: true,
+        }],
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
         reuses: Some(Reuse { job: JobId(1700), pending: runs(), as_of: EventIndex(1841) }),
@@ -137,6 +143,7 @@ pub fn events() -> Vec<Event> {
                     network: true,
                     unconfined: false,
                     secrets: vec![("ocean".into(), "TOKEN".into())],
+                    volumes: vec![("ocean".into(), "grids".into())],
                 },
                 time_left: None,
             },
@@ -228,6 +235,24 @@ pub fn events() -> Vec<Event> {
         LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),
         TasksAdded { job, spec: b"{}".into(), inputs: vec![Digest::of(b"table")], count: 3, plan_body: vec![7] }.into(),
         TasksCancelRequested { job, tasks: Runs::span(2, 4) }.into(),
+        TasksReused {
+            job,
+            part: 1,
+            blobs: vec![(digest(5), 300)],
+            tasks: vec![ReusedTask {
+                task: 2,
+                from: LeaseId { job: JobId(1800), shard: 1, attempt: 1 },
+                agent,
+                result: vec![7],
+            }],
+            changes: vec![ChangedTasks {
+                change: TaskChange::Input,
+                path: Some("a.fq".into()),
+                count: 1,
+                tasks: Runs::one(3),
+            }],
+        }
+        .into(),
         TasksCancelled { job, tasks: Runs::one(3) }.into(),
         AttemptsObserved {
             agent,

@@ -51,6 +51,10 @@ fn name() -> Type {
     formatted(expected, "learning_rate", json!({"minLength": 1, "maxLength": NAME_BYTES_MAX}), is_name)
 }
 
+pub(crate) fn patterns() -> Type {
+    list(pattern(), 0..=PATTERNS_MAX)
+}
+
 fn pattern() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": PATTERN_BYTES_MAX});
     formatted("1 to 255 bytes long", "plot.png", keywords, |text| (1..=PATTERN_BYTES_MAX).contains(&text.len()))
@@ -105,23 +109,18 @@ pub fn describe() -> Kind {
         ),
         optional("inputs", Type::Blob, "A JSON manifest of the files that appear in each task's folder."),
         with_default(
-            "file_parameters",
-            list(name(), 0..=PARAMETERS_MAX),
+            "task_inputs",
+            patterns(),
             json!([]),
-            "Parameters whose value is the path of a file or folder in the manifest. Only that task gets it.",
+            "Paths with placeholders, such as `reads/{sample}.fq`, of the files or folders that each task gets on top of the shared ones. If they name any file of a job in `after`, tasks get no other file of that job.",
         ),
         with_default(
             "outputs",
-            list(pattern(), 0..=PATTERNS_MAX),
+            patterns(),
             json!([]),
             "The files, folders or globs to keep, relative to the task's folder. They may contain placeholders.",
         ),
-        with_default(
-            "optional_outputs",
-            list(pattern(), 0..=PATTERNS_MAX),
-            json!([]),
-            "Like `outputs`, but a task need not produce them.",
-        ),
+        with_default("optional_outputs", patterns(), json!([]), "Like `outputs`, but a task need not produce them."),
         optional(
             "stdout",
             pattern(),
@@ -129,7 +128,7 @@ pub fn describe() -> Kind {
         ),
         with_default(
             "checkpoint",
-            list(pattern(), 0..=PATTERNS_MAX),
+            patterns(),
             json!([]),
             "The files, folders or globs in which the program saves its state. If it exits with code 85, it is started again, on any agent, with these and with its outputs so far.",
         ),

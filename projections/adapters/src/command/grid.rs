@@ -1,26 +1,32 @@
 //! The grid of a job's tasks or of a sweep's jobs.
 //!
-//! A spec is checked against its tables and input files for every task, in time linear in the lengths of the axes.
+//! A spec is checked against its tables and input files for every task, in time linear in the lengths of the axes
+//! and in the number of paths of its task inputs.
 
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
-use super::manifest::{self, InputFile};
+use super::manifest::InputFile;
 use super::needs::{self, NEEDS_BYTES_MAX, Need};
 use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
+use super::task_input::{INPUT_MISSING, TaskInput, TaskPath};
 use super::tasks::{Extent, Layout, Parameter, coordinates, number, task_seed};
 use super::template::{Source, Template, Unknown, Values};
 use crate::faults::{Faults, excerpt, suggestion};
 use crate::results::format::grouped;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Column, Inputs, SpecFault, TaskNeeds};
+use forge_projections::adapter::{Blobs, Column, Fault, Inputs, SpecFault, TaskNeeds, TreeEntry};
 
 /// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
 const ROWS_PER_POLL: u64 = 4096;
+
+/// Maximum number of paths that a job's task inputs stand for. An input that spans several axes multiplies their lengths.
+const PATHS_MAX: u64 = 2_000_000;
 
 /// An axis together with its table.
 struct Dimension<'a> {
@@ -98,6 +104,66 @@ impl<'a> Grid<'a> {
         Grid { dimensions, names }
     }
 
+    /// Returns the names of the parameters.
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    /// Returns the value of each parameter in one combination.
+    pub fn values(&self, index: u64) -> Vec<String> {
+        self.combination(index).map(|(_, value)| value).collect()
+    }
+
+    /// Returns a stride and a count: these `parameters` stay the same for `stride` combinations, and repeat after `count`
+    /// strides.
+    pub fn period(&self, parameters: impl Iterator<Item = usize>) -> (u64, u64) {
+        let used =
+            BTreeSet::from_iter(parameters.map(|at| self.dimensions.partition_point(|one| one.parameters.end <= at)));
+        let (first, end) = (used.first().copied().unwrap_or(0), used.last().map_or(0, |last| last + 1));
+        let rows = |some: &[Dimension<'_>]| some.iter().map(|one| one.rows).fold(1, u64::saturating_mul);
+        (rows(&self.dimensions[end..]), rows(&self.dimensions[first..end]))
+    }
+
+    /// Returns the rows from which a combination takes these `parameters`, as in ``row 3 of `sample`: ``.
+    pub fn place(&self, index: u64, parameters: impl Iterator<Item = usize>) -> String {
+        let used = BTreeSet::from_iter(parameters);
+        let rows = self.dimensions.iter().zip(coordinates(index, self.dimensions.iter().map(|one| one.rows)));
+        rows.filter_map(|(one, row)| {
+            Some(format!("{} of `{}`: ", one.place(row), self.names[*used.range(one.parameters.clone()).next()?]))
+        })
+        .collect()
+    }
+
+    /// Replaces the placeholders in `text` for one task of a job with this seed. Returns `None` if one is unknown.
+    pub fn expand(&self, text: &str, task: u32, job_seed: u64) -> Option<String> {
+        let values = Values { task, seed: task_seed(job_seed, task), parameters: self.values(task.into()) };
+        Template::parse(text, &self.names).ok()?.render(&values, usize::MAX)
+    }
+
+    /// Returns whether it and the paths of these task inputs are within the limits, so that they can be enumerated.
+    pub fn is_bounded(&self, task_inputs: &[String]) -> bool {
+        let inputs = task_inputs.iter().filter_map(|text| TaskInput::parse(text, &self.names).ok());
+        self.count() <= TASKS_MAX
+            && self.names.len() <= PARAMETERS_MAX
+            && inputs.map(|input| self.period(input.parameters()).1).sum::<u64>() <= PATHS_MAX
+    }
+
+    /// Returns the paths of an input over one [period](Grid::period), each with the first combination that has it.
+    fn paths(&self, input: &TaskInput) -> impl Iterator<Item = (u64, TaskPath)> {
+        let (stride, count) = self.period(input.parameters());
+        let values = move |index| {
+            let mut values = alloc::vec![String::new(); self.names.len()];
+            for (one, row) in self.dimensions.iter().zip(coordinates(index, self.dimensions.iter().map(|one| one.rows)))
+            {
+                if input.parameters().any(|at| one.parameters.contains(&at)) {
+                    values.splice(one.parameters.clone(), one.row(row));
+                }
+            }
+            values
+        };
+        (0..count).map(move |at| (at * stride, input.path(values(at * stride))))
+    }
+
     /// Returns the number of combinations, saturating on overflow.
     pub fn count(&self) -> u64 {
         self.dimensions.iter().map(|dimension| dimension.rows).fold(1, u64::saturating_mul)
@@ -116,6 +182,48 @@ impl<'a> Grid<'a> {
         let rows = coordinates(index, self.dimensions.iter().map(|dimension| dimension.rows));
         self.names.iter().zip(self.dimensions.iter().zip(rows).flat_map(|(dimension, row)| dimension.row(row)))
     }
+}
+
+/// Merges the `trees` that earlier jobs provide. Of a tree in which the task inputs name anything, only that is kept.
+///
+/// It skips what is invalid in the spec, which [`check`] reports.
+pub(super) fn select_provided(
+    spec: &Spec,
+    tables: &[Table],
+    trees: Vec<Vec<TreeEntry>>,
+    blobs: &dyn Blobs,
+) -> Result<Vec<InputFile>, Fault> {
+    let grid = Grid::new(&spec.each, tables, Table::columns);
+    let mut entries = Vec::from_iter(
+        trees
+            .into_iter()
+            .enumerate()
+            .flat_map(|(tree, all)| all.into_iter().map(move |one| (InputFile::from(one), tree))),
+    );
+    entries.sort_by(|(a, _), (b, _)| a.path().cmp(b.path()));
+    let (files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
+    // The paths that are named, each with whether all tasks name it.
+    let mut named: BTreeMap<String, bool> = BTreeMap::new();
+    let inputs = spec.task_inputs.iter().filter_map(|text| TaskInput::parse(text, &grid.names).ok());
+    for input in inputs.filter(|_| !files.is_empty() && grid.is_bounded(&spec.task_inputs)) {
+        for (_, path) in grid.paths(&input) {
+            blobs.ensure_wanted()?;
+            if !path.select(&files).is_empty() {
+                *named.entry(path.text).or_default() |= input.parameters().next().is_none();
+            }
+        }
+    }
+    let sharing = |path: &str| {
+        let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
+        ends.filter_map(|end| named.get(&path[..end]).copied()).max()
+    };
+    let narrowed =
+        BTreeSet::from_iter(files.iter().zip(&trees).filter_map(|(file, tree)| sharing(file.path()).and(Some(tree))));
+    let kept = files.into_iter().zip(&trees).filter_map(|(file, tree)| {
+        let is_shared = !narrowed.contains(tree) || sharing(file.path())?;
+        Some(InputFile { is_shared, ..file })
+    });
+    Ok(kept.collect())
 }
 
 /// Checks the parts of a spec that depend on its grid.
@@ -147,7 +255,12 @@ pub(super) fn check(
     if spec.argv.first().is_none_or(String::is_empty) {
         faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
     }
-    let own = (0..spec.file_parameters.len()).filter_map(|at| checker.check_file_parameter(at, files, &mut faults));
+    if let Err(fault) = spec.options.check_outside_volumes(
+        files.iter().map(InputFile::path).chain(spec.all_outputs().chain(&spec.checkpoint).map(String::as_str)),
+    ) {
+        faults.add_file("/spec/volumes", fault);
+    }
+    let own = (0..spec.task_inputs.len()).filter_map(|at| checker.check_task_input(at, files, &mut faults));
     let shared = files.iter().filter(|file| file.is_shared).filter_map(|file| match file.entry.kind {
         super::EntryKind::File { digest, stored, .. } => Some((digest, stored.bytes)),
         _ => None,
@@ -190,6 +303,10 @@ impl Checker<'_> {
             let lengths: Vec<String> = dimensions.iter().map(|dimension| grouped(dimension.rows)).collect();
             let detail = format!("{} tasks exceed the limit of {}", lengths.join(" × "), grouped(TASKS_MAX));
             faults.add("/spec/each", "too-many-tasks", detail, "do more work in each task, or split the job");
+        }
+        if faults.is_empty() && !self.grid.is_bounded(&self.spec.task_inputs) {
+            let detail = format!("the tasks' own inputs exceed the limit of {} paths", grouped(PATHS_MAX));
+            faults.add("/spec/task_inputs", "too-many-inputs", detail, "give each task one folder, or split the job");
         }
     }
 
@@ -249,39 +366,35 @@ impl Checker<'_> {
         Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
     }
 
-    /// Checks that every value of a file parameter is an input, and returns their sizes in KiB.
-    fn check_file_parameter(&self, at: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
-        let (name, pointer) = (&self.spec.file_parameters[at], format!("/spec/file_parameters/{at}"));
-        let parameter = self.parameter(name, &pointer, faults)?;
-        let mut dimensions = self.grid.dimensions.iter();
-        let dimension = dimensions.find(|dimension| dimension.parameters.contains(&parameter))?;
-        let (mut kib, mut sizes) = (Vec::new(), alloc::collections::BTreeMap::new());
-        for row in 0..dimension.rows {
+    /// Checks that a task input exists for every task, and returns its sizes in KiB.
+    fn check_task_input(&self, at: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
+        let pointer = format!("/spec/task_inputs/{at}");
+        let input = known(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
+        let (stride, count) = self.grid.period(input.parameters());
+        let group = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
+        let (mut groups, mut sizes) = (alloc::vec![(0u64, 0u64); count.div_ceil(group) as usize], BTreeMap::new());
+        for (row, (index, path)) in (0..).zip(self.grid.paths(&input)) {
             self.poll(row, faults)?;
-            let value = &dimension.row(row)[parameter - dimension.parameters.start];
-            let named @ [first, ..] = manifest::named(files, value) else {
+            let named = path.select(files);
+            if named.is_empty() && !path.is_optional {
                 let detail = format!(
-                    "{}: `{name}` is {:?}, which is not among the inputs",
-                    dimension.place(row),
-                    excerpt(value)
+                    "{}{:?} is not among the inputs",
+                    self.grid.place(index, input.parameters()),
+                    excerpt(&path.text)
                 );
-                faults.add(
-                    pointer,
-                    "input-missing",
-                    detail,
-                    "add the file or folder to the inputs, or correct the value",
-                );
+                faults.add(pointer, INPUT_MISSING, detail, "correct the path, or leave that task out; an earlier job provides only the files of its tasks that succeeded");
                 return None;
-            };
+            }
             let own = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
             // Many rows may name the same large folder.
-            let bytes = *sizes.entry((first.path(), named.len())).or_insert_with(|| own.fold(0, u64::saturating_add));
-            kib.push(u32::try_from(bytes >> 10).unwrap_or(u32::MAX));
+            let bytes = *sizes
+                .entry((named.first().map(InputFile::path), named.len()))
+                .or_insert_with(|| own.fold(0, u64::saturating_add));
+            let (kib, rows) = &mut groups[(row / group) as usize];
+            (*kib, *rows) = (*kib + (bytes >> 10).min(u32::MAX.into()), *rows + 1);
         }
-        let group = kib.len().div_ceil(needs::SIZES_MAX.div_ceil(self.spec.file_parameters.len()));
-        let mean = |rows: &[u32]| (rows.iter().map(|kib| u64::from(*kib)).sum::<u64>() / rows.len() as u64) as u32;
-        let rows = kib.chunks(group).flat_map(|rows| core::iter::repeat_n(mean(rows), rows.len()));
-        Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
+        let means = groups.into_iter().flat_map(|(kib, rows)| core::iter::repeat_n((kib / rows) as u32, rows as usize));
+        Some(Column::new(stride as u32, means))
     }
 
     fn first_task(&self) -> Values {

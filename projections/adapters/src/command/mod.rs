@@ -16,8 +16,11 @@ mod pattern;
 mod plan;
 mod program;
 pub mod result;
+pub mod reuse;
+pub mod software;
 mod spec;
 mod table;
+mod task_input;
 mod task_list;
 mod task_result;
 mod tasks;
@@ -30,7 +33,7 @@ pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
 pub use grid::Grid;
 pub use manifest::InputFile;
-pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions};
+pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
 pub use outputs::Outputs;
 pub use path::{PATH_BYTES_MAX, check_path, collision, resolve_link};
 pub use pattern::Pattern;
@@ -38,12 +41,14 @@ pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
+pub use task_input::{INPUT_MISSING, TaskInput, TaskPath};
 pub use task_list::TaskList;
 pub use task_result::{
     EarlierCalls, FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of,
 };
 pub(crate) use tasks::task_seed;
 pub use tasks::{Parameter, Tasks, number};
+pub use template::Unknown;
 pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
 
 use crate::canonical::{canonical, parse_checked};
@@ -72,6 +77,12 @@ const OUTPUT_BLOBS_MAX: u64 = 40_000;
 /// Maximum size of a pack of other tasks' logs and outputs that an agent may upload under one task's lease.
 pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
+/// Returns what a task may upload: its outputs, its two logs and a pack.
+pub(crate) fn upload_limit(log_limit: u64, has_outputs: bool) -> UploadLimit {
+    let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
+    UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Command;
 
@@ -81,7 +92,7 @@ impl Adapter for Command {
     }
 
     fn version(&self) -> u16 {
-        6
+        8
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -90,8 +101,10 @@ impl Adapter for Command {
         if shard_cells.is_some() {
             faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to commands", "remove it");
         }
+        read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
         let read = faults.finish(read)?;
-        let inputs: BTreeSet<Digest> = read.tables().chain(read.inputs).chain(read.env_values).collect();
+        let inputs: BTreeSet<Digest> =
+            read.tables().chain(read.inputs).chain(read.env_values).chain(read.options.software_blobs()).collect();
         Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
     }
 
@@ -128,6 +141,7 @@ impl Adapter for Command {
                 | "globs-too-long"
                 | "unsafe-path"
                 | "input-mismatch"
+                | software::ENVIRONMENT_FAILED
         )
     }
 
@@ -146,9 +160,7 @@ impl Adapter for Command {
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
         let PlanHead { log_limit, has_outputs, .. } = PlanHead::of(plan);
-        let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
-        // The two logs and a pack.
-        UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
+        upload_limit(log_limit, has_outputs)
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
@@ -170,7 +182,9 @@ impl Adapter for Command {
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        verify::check_blobs(spec, plan, shard, result, blobs)
+        let patterns =
+            |tasks: Tasks| Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?));
+        verify::check_blobs(result, || Tasks::of(spec, plan).map_or(Ok(Vec::new()), patterns), blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
@@ -187,8 +201,8 @@ impl TaskAdapter for Command {
         true
     }
 
-    fn plan_with_files(&self, spec: &[u8], files: &[TreeEntry], blobs: &dyn Blobs) -> Result<Plan, Fault> {
-        plan::plan(spec, files.iter().cloned().map(InputFile::from).collect(), blobs)
+    fn plan_with_files(&self, spec: &[u8], trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        plan::plan(spec, trees, blobs)
     }
 
     fn renumber(&self, plan: &[u8], first: ShardIndex) -> Vec<u8> {

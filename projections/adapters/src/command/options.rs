@@ -1,12 +1,13 @@
 //! The options of every job with tasks, be they commands or Python calls.
 
 use super::fields::{TASKS_MAX, formatted};
+use super::software::{Format, Software};
 use crate::faults::Faults;
 use crate::fields::{Type, duration, list};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::DurationMs;
 use forge_event::limits::WORDS_MAX;
+use forge_event::{Digest, DurationMs};
 use forge_projections::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -44,6 +45,13 @@ crate::described! {
         network: bool = with_default(Type::Boolean, false),
         /// Environment variables that the agent's owner provides. The hub never sees their values, and logs mask them.
         secrets: Vec<String> = with_default(list(super::fields::variable_name(), 0..=WORDS_MAX), json!([])),
+        /// Folders that the agent's owner offers; write NAME:rw to change one. Each appears in the task's folder under its
+        /// name, and at its own path.
+        volumes: Vec<String> = with_default(list(volume(), 0..=WORDS_MAX), json!([])),
+        /// A container image, which takes the place of the agent's own software.
+        image: Option<Software> = optional(Type::Object(Software::fields())),
+        /// A conda environment, which comes before the agent's own software.
+        conda: Option<Software> = optional(Type::Object(Software::fields())),
         /// How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.
         log_limit: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
@@ -52,6 +60,24 @@ crate::described! {
 fn time_limit() -> Type {
     let accepts = |text: &str| duration::parse(text).is_ok_and(|limit| (1..=TIME_LIMIT_MAX.0).contains(&limit.0));
     formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
+}
+
+/// Follows the name of a volume that is writable.
+pub const WRITABLE: &str = ":rw";
+
+/// Returns whether `text` can be the name of a volume.
+pub fn is_volume_name(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+}
+
+fn volume() -> Type {
+    let accepts = |text: &str| is_volume_name(text.strip_suffix(WRITABLE).unwrap_or(text));
+    formatted(
+        "the name that the agent's owner has given a volume, optionally followed by `:rw`",
+        "genomes",
+        json!({"pattern": "^[A-Za-z0-9_-]{1,64}(:rw)?$"}),
+        accepts,
+    )
 }
 
 fn grace_period() -> Type {
@@ -72,11 +98,61 @@ impl TaskOptions {
         ExecutionPolicy {
             reproducibility: Reproducibility::Never,
             allows_speculation: false,
-            software: Vec::new(),
-            consent: Some(Consent { network, secrets: self.secrets.clone() }),
+            software: Vec::from_iter(
+                self.software().map(|(format, software)| format.capability(&software.architecture)),
+            ),
+            consent: Some(Consent { network, secrets: self.secrets.clone(), volumes: self.volumes.clone() }),
             metering: Some(Metering { time_limit, grace_period }),
             tasks: Some(TaskPolicy { retries, max_failures, max_memory_bytes: max_memory, batch_size_max }),
         }
+    }
+
+    /// Returns the image or the conda environment.
+    pub fn software(&self) -> Option<(Format, &Software)> {
+        self.image
+            .as_ref()
+            .map(|image| (Format::Image, image))
+            .or(self.conda.as_ref().map(|conda| (Format::Conda, conda)))
+    }
+
+    pub fn software_blobs(&self) -> impl Iterator<Item = Digest> {
+        self.software().into_iter().flat_map(|(_, software)| software.blobs())
+    }
+
+    /// Returns the paths in a task's folder at which the volumes appear.
+    pub fn volume_names(&self) -> impl Iterator<Item = &str> {
+        self.volumes.iter().map(|volume| volume.trim_end_matches(WRITABLE))
+    }
+
+    /// Rejects options that contradict each other or the job's variables.
+    pub(crate) fn check(&self, env: &alloc::collections::BTreeMap<String, String>, faults: &mut Faults) {
+        if self.image.is_some() && self.conda.is_some() {
+            faults.add(
+                "/spec/conda",
+                "not-applicable",
+                "a job cannot have both an image and a conda environment",
+                "remove one of them",
+            );
+        }
+        if alloc::collections::BTreeSet::from_iter(self.volume_names()).len() < self.volumes.len() {
+            faults.add("/spec/volumes", "out-of-range", "a volume is listed more than once", "list each volume once");
+        }
+        if let Some(name) = self.secrets.iter().find(|name| env.contains_key(*name)) {
+            let detail = alloc::format!("`{name}` is both a secret and an environment variable");
+            faults.add("/spec/secrets", "out-of-range", detail, "remove one of them");
+        }
+    }
+
+    /// Rejects an input or an output that lies where a volume appears.
+    pub(crate) fn check_outside_volumes<'p>(
+        &self,
+        mut paths: impl Iterator<Item = &'p str>,
+    ) -> Result<(), crate::faults::FileFault> {
+        let is_inside =
+            |path: &&str| self.volume_names().any(|name| path.trim_start_matches("./").split('/').next() == Some(name));
+        let Some(path) = paths.find(is_inside) else { return Ok(()) };
+        let fix = "tasks use a volume's files in place, so leave them out of the inputs and outputs";
+        Err(crate::faults::FileFault::new("path-collision", alloc::format!("`{path}` is in a volume"), fix))
     }
 
     /// Returns the memory of a task whose job requires none.

@@ -9,7 +9,7 @@ use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
 use super::tasks::{Layout, PlanHead};
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
-use super::{Slice, grid};
+use super::{Slice, TreeEntry, grid};
 use crate::canonical::{canonical, parse_checked};
 use crate::encoding::encode;
 use crate::faults::{Faults, FileFault};
@@ -50,7 +50,7 @@ pub fn validate(spec: &Spec, tables: &[&[u8]], files: &[InputFile]) -> Result<u6
     let spec = faults.finish(read)?;
     check_table_bytes(tables.iter().map(|table| table.len() as u64).sum())?;
     let tables = tables.iter().map(|table| Table::parse(table));
-    Ok(Checked::new(&spec, tables, Ok(files.to_vec()), &NoBlobs)?.task_count())
+    Ok(Checked::new(&spec, tables, Ok(files.to_vec()), Vec::new(), &NoBlobs)?.task_count())
 }
 
 /// A job's files, which have passed all checks.
@@ -65,6 +65,7 @@ impl Checked {
         spec: &Spec,
         tables: impl Iterator<Item = Result<Table, FileFault>>,
         files: Result<Vec<InputFile>, FileFault>,
+        provided: Vec<Vec<TreeEntry>>,
         blobs: &dyn Blobs,
     ) -> Result<Checked, Vec<SpecFault>> {
         let mut faults = Faults::default();
@@ -75,33 +76,37 @@ impl Checked {
                 table.map_err(|fault| faults.add_file(&format!("/spec/each/{at}/table"), fault)).ok()
             })
             .collect();
-        let files = files.and_then(manifest::sorted).map_err(|fault| faults.add_file(INPUTS, fault)).ok();
+        let files = files.and_then(|mut files| {
+            if faults.is_empty() {
+                files.extend(grid::select_provided(spec, &tables, provided, blobs)?);
+            }
+            manifest::sorted(files)
+        });
+        let files = files.map_err(|fault| faults.add_file(INPUTS, fault)).ok();
         let files = faults.finish(files)?;
         let layout = grid::check(spec, &tables, &files, blobs)?;
         Ok(Checked { tables, files, layout })
     }
 
     /// Reads the spec's tables and manifest, and adds `more` to the latter.
-    fn read(spec: &Spec, more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
+    fn read(spec: &Spec, more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
         // A blob that is missing is reported when it is read.
         let size = |digest: Digest| blobs.bytes(&digest).unwrap_or(0);
         let table_bytes = spec.tables().map(size).fold(0, u64::saturating_add);
         check_table_bytes(table_bytes)?;
         let listed_bytes = spec.inputs.map_or(0, size).min(TREE_BYTES_MAX);
-        let more_bytes: usize = more.iter().map(|file| size_of::<InputFile>() + file.path().len()).sum();
+        let more_bytes: usize = more.iter().flatten().map(|file| size_of::<InputFile>() + file.path().len()).sum();
         // A table needs its text twice and its offsets, and the longest one a hash for each row.
         let bytes =
             4 * table_bytes + 12 * (table_bytes / 2).min(TASKS_MAX) + TREE_FACTOR * (listed_bytes + more_bytes as u64);
         blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
 
-        let files =
-            spec.inputs.map_or(Ok(Vec::new()), |digest| manifest::read(&digest, blobs)).and_then(|mut files| {
-                files.iter().try_for_each(|file| file.check_blob(blobs))?;
-                files.extend(more);
-                Ok(files)
-            });
+        let files = spec.inputs.map_or(Ok(Vec::new()), |digest| manifest::read(&digest, blobs)).and_then(|files| {
+            files.iter().try_for_each(|file| file.check_blob(blobs))?;
+            Ok(files)
+        });
         let tables = spec.tables().map(|digest| Table::parse(&blobs.whole(&digest, TABLE_BYTES_MAX)?));
-        Checked::new(spec, tables, files, blobs)
+        Checked::new(spec, tables, files, more, blobs)
     }
 
     fn task_count(&self) -> u64 {
@@ -134,7 +139,7 @@ pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Di
 ///
 /// # Errors
 /// The first fault in the spec's files or in `more`, such as `path-collision` or `too-many-inputs`, or any from `blobs`.
-pub fn plan(spec: &[u8], more: Vec<InputFile>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(spec);
     let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {
         let SpecFault { code, detail, fix, .. } = faults.swap_remove(0);

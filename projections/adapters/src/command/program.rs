@@ -4,6 +4,7 @@ use super::Slice;
 use super::manifest::{self, InputFile};
 use super::pattern::Pattern;
 use super::spec::Spec;
+use super::task_input::TaskInput;
 use super::tasks::{Layout, Tasks};
 use super::template::Template;
 use crate::encoding;
@@ -50,10 +51,11 @@ pub(super) struct Stored {
 /// What all tasks of a job have in common. Load it once per job.
 #[derive(Clone, Debug)]
 pub struct Program {
-    tasks: Tasks,
+    pub(super) tasks: Tasks,
     argv: Vec<Template>,
     /// In the order of the spec's `env`.
     env: Vec<Template>,
+    task_inputs: Vec<TaskInput>,
     shared: Vec<InputFile>,
     /// Of which every task gets its own copy.
     copied: Vec<InputFile>,
@@ -102,11 +104,17 @@ impl Program {
             let parse = |text: &String| Template::parse(text, &names).ok();
             let argv = tasks.spec().argv.iter().map(parse).collect::<Option<_>>()?;
             let env = tasks.spec().env.values().map(parse).collect::<Option<_>>()?;
+            let task_inputs = tasks
+                .spec()
+                .task_inputs
+                .iter()
+                .map(|text| TaskInput::parse(text, &names).ok())
+                .collect::<Option<_>>()?;
             // An agent creates these paths, so it does not take the hub's word for them.
             let (shared, unshared): (Vec<_>, _) =
                 manifest::sorted(files).ok()?.into_iter().partition(|file| file.is_shared);
             let (copied, shared) = shared.into_iter().partition(|file| file.is_writable);
-            Some(Program { tasks, argv, env, shared, copied, unshared })
+            Some(Program { tasks, argv, env, task_inputs, shared, copied, unshared })
         };
         decode().ok_or_else(invalid)
     }
@@ -147,15 +155,15 @@ impl Program {
         let (mut inputs, mut seed) = (self.copied.clone(), values.seed.to_string());
         for (parameter, value) in self.tasks.parameters().iter().zip(&values.parameters) {
             env.push((format!("FORGE_PARAM_{}", parameter.name), value.clone()));
-            if spec.file_parameters.contains(&parameter.name) {
-                inputs.extend_from_slice(manifest::named(&self.unshared, value));
-            }
             // The variable always agrees with `{seed}`.
             if parameter.name == "seed" {
                 seed.clone_from(value);
             }
         }
         env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
+        for input in &self.task_inputs {
+            inputs.extend_from_slice(input.path(values.parameters.clone()).select(&self.unshared));
+        }
         inputs.sort_by(|a, b| a.path().cmp(b.path()));
         inputs.dedup();
         let outputs = self.tasks.patterns(&values)?;

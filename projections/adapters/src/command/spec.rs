@@ -19,7 +19,7 @@ pub struct Spec {
     pub each: Vec<Axis>,
     /// A [`manifest`](super::manifest).
     pub inputs: Option<Digest>,
-    pub file_parameters: Vec<String>,
+    pub task_inputs: Vec<String>,
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
     pub stdout: Option<String>,

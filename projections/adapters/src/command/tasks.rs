@@ -3,14 +3,14 @@
 use super::pattern::{OutputTemplate, Pattern, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::SEPARATOR;
-use super::template::Values;
+use super::template::{Unknown, Values};
 use super::{Slice, TreeEntry};
 use crate::faults::excerpt;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, TaskNeeds};
+use forge_projections::adapter::{Blobs, Fault, SpecFault, TaskNeeds};
 use serde::{Deserialize, Serialize};
 
 /// A parameter of a job.
@@ -112,13 +112,38 @@ impl Tasks {
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
     }
 
-    /// Returns tasks without output files, whose only parameter is their number.
-    pub(crate) fn numbered(count: u64, name: &str) -> Tasks {
+    /// Returns tasks with the outputs of `spec`, whose only parameter is their number. Their patterns cannot name it.
+    ///
+    /// # Errors
+    /// If a pattern is invalid.
+    pub(crate) fn numbered(count: u64, name: &str, spec: Spec) -> Result<Tasks, SpecFault> {
+        let parse = |(at, text): (usize, &String)| {
+            OutputTemplate::parse(text, &[]).map_err(|Unknown { detail, fix }| SpecFault {
+                pointer: spec.output_pointer(at),
+                code: "unknown-placeholder",
+                detail,
+                fix: Some(fix),
+            })
+        };
+        let outputs: Vec<OutputTemplate> = spec.all_outputs().enumerate().map(parse).collect::<Result<_, _>>()?;
+        let longest = Values { task: u32::MAX, seed: u32::MAX, parameters: Vec::new() };
+        Tasks::render(&outputs, &longest).map_err(|Fault { code, detail, .. }| {
+            let fix = Some("use a few short paths inside the working directory, such as `plots/*.png`".into());
+            SpecFault { pointer: "/spec/outputs".into(), code, detail, fix }
+        })?;
         let each = vec![Axis::Range { name: name.into(), from: 0, to: count.cast_signed() - 1, step: 1 }];
-        let parameters = vec![Parameter { name: name.into(), is_numeric: true }];
-        let extents = vec![Extent { rows: count, ..Extent::default() }];
-        let layout = Layout { parameters, extents, is_distinct: Vec::new(), needs: TaskNeeds::default() };
-        Tasks::new(Spec { each, ..Spec::default() }, layout, Digest::default()).expect("there are no patterns to parse")
+        let layout = Layout {
+            parameters: vec![Parameter { name: name.into(), is_numeric: true }],
+            extents: vec![Extent { rows: count, ..Extent::default() }],
+            is_distinct: outputs.iter().map(|output| count == 1 || output.0.sources().next().is_some()).collect(),
+            needs: TaskNeeds::default(),
+        };
+        Ok(Tasks { spec: Spec { each, ..spec }, layout, blob: Digest::default(), outputs, checkpoint: Vec::new() })
+    }
+
+    /// Returns the output patterns of a task with these parameters, or none if any is unsafe.
+    pub(crate) fn output_patterns(&self, task: u32, parameters: Vec<String>) -> Vec<Pattern> {
+        self.patterns(&self.placeholders(task, parameters)).unwrap_or_default()
     }
 
     /// Returns the tasks as part of an open job, whose other tasks can have the same outputs.

@@ -68,7 +68,7 @@ impl Part {
 
 /// A placeholder that stands for nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Unknown {
+pub struct Unknown {
     pub detail: String,
     pub fix: String,
 }
@@ -123,9 +123,19 @@ fn placeholder(inner: &str, names: &[String]) -> Result<Option<Part>, Unknown> {
     let unknown = |fix: String| Err(Unknown { detail: format!("unknown placeholder `{{{inner}}}`"), fix });
     let (name, modifier) = inner.split_once('.').map_or((inner, None), |(name, modifier)| (name, Some(modifier)));
     if !is_identifier(name) || !modifier.is_none_or(is_identifier) {
+        // `{n:04d}` and `{n+1}` are meant as placeholders. Code, as in `awk '{n++}'` or `jq '{n: .size}'`, is left alone.
+        let (word, rest) = inner.split_at(inner.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(0));
+        let is_code = rest.contains([' ', '\n', '$', '"', '\'', ',', ';', '=', '{']) || matches!(rest, "++" | "--");
+        let is_known = matches!(word, "task" | "seed") || names.iter().any(|name| name == word);
+        if is_known && !is_code {
+            return unknown(format!(
+                "a placeholder takes only `.stem`, `.name` or `.dir`, so give `{word}` its values as the program needs them, such as 0001; for literal braces, write `{{{{{inner}}}}}`"
+            ));
+        }
         // A column's heading, such as `learning rate`, must not silently reach the program in braces.
-        let is_heading =
-            inner.starts_with(char::is_alphabetic) && !inner.contains(['$', '"', '\'', ',', ';', ':', '=']);
+        let is_heading = inner.starts_with(char::is_alphabetic)
+            && !matches!(rest, "++" | "--")
+            && !inner.contains(['$', '"', '\'', ',', ';', ':', '=']);
         let meant = parameter_name(inner);
         return if is_heading && names.contains(&meant) {
             unknown(format!("did you mean `{{{meant}}}`?"))

@@ -2,8 +2,8 @@
 //! is safe to store, to show and to save.
 
 use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, parse_fields};
-use super::tasks::{PlanHead, Tasks};
-use super::{Outputs, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
+use super::tasks::PlanHead;
+use super::{Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
 use forge_projections::adapter::{Blobs, Fault};
 
@@ -50,7 +50,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
 }
 
 /// Checks slices against the sizes of their blobs.
-pub(crate) fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) -> Result<u32, Fault> {
+fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let mut ends = alloc::collections::BTreeMap::new();
     for Slice { digest, offset, bytes } in slices {
         let end = ends.entry(digest).or_insert(0);
@@ -69,11 +69,19 @@ pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let bits = check_limits(&result, PlanHead::of(plan).log_limit)
         | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
         | unless(result.outcome.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
-    if let (0, Outputs::Inline(entries)) = (bits, &result.outputs) { check_tree(entries) } else { bits }
+    if bits == 0 { check_inline_tree(&result) } else { bits }
+}
+
+pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
+    if let Outputs::Inline(entries) = &result.outputs { check_tree(entries) } else { 0 }
 }
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
-pub(super) fn check_blobs(spec: &[u8], plan: &[u8], task: u32, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
+pub(crate) fn check_blobs(
+    result: &[u8],
+    patterns: impl FnOnce() -> Result<Vec<Pattern>, Fault>,
+    blobs: &dyn Blobs,
+) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
     result.outcome.checkpoint().map(|digest| blobs.bytes(&digest)).transpose()?;
     let bits = check_slices(result.slices(), blobs)?;
@@ -92,10 +100,7 @@ pub(super) fn check_blobs(spec: &[u8], plan: &[u8], task: u32, result: &[u8], bl
     {
         return Ok(bits);
     }
-    let Some(tasks) = Tasks::of(spec, plan) else { return Ok(CHECK_UNDECLARED) };
-    let patterns = tasks
-        .patterns(&tasks.placeholders(PlanHead::of(plan).first + task, tasks.values(task, blobs)?))
-        .unwrap_or_default();
+    let patterns = patterns()?;
     for entry in &entries {
         blobs.ensure_wanted()?;
         if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {

@@ -13,7 +13,7 @@ pub const ITEMS_MAX: u64 = command::TASKS_MAX;
 pub const BATCH_SIZE_MAX: u64 = 1000;
 /// Maximum number of requirements in `packages`.
 pub const PACKAGES_MAX: usize = 1024;
-/// Maximum number of `objects`.
+/// Maximum number of `objects`, and of `argument_jobs`.
 pub const OBJECTS_MAX: usize = 512;
 const REQUIREMENT_BYTES_MAX: usize = 255;
 const NAME_BYTES_MAX: usize = 255;
@@ -59,6 +59,11 @@ fn source() -> Type {
     Type::AnyOf(vec![Type::Blob, Type::Object(vec![inline])])
 }
 
+fn job() -> Type {
+    let keywords = json!({"pattern": "^j(0|[1-9][0-9]{0,18})$"});
+    formatted("a job's ID", "j1842", keywords, |text| text.parse::<forge_event::JobId>().is_ok())
+}
+
 fn name() -> Type {
     let accepts = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
     let keywords = json!({"minLength": 1, "maxLength": NAME_BYTES_MAX});
@@ -77,7 +82,11 @@ pub fn describe() -> Kind {
             list(requirement(), 0..=PACKAGES_MAX),
             "Requirements, which each agent installs from wheels into a virtual environment of their own. By default, the agent's interpreter is used as it is.",
         ),
-        optional("modules", Type::Blob, "A JSON manifest of files, whose folder comes first on `sys.path`."),
+        optional(
+            "modules",
+            Type::Blob,
+            "A JSON manifest of modules and input files. Their folder is the working directory, and comes first on `sys.path`.",
+        ),
         required("function", source(), "A pickle of a callable that takes one argument."),
         required("items", source(), "The pickled argument of each call, after an index."),
         with_default(
@@ -90,8 +99,27 @@ pub fn describe() -> Kind {
             "objects",
             list(Type::Blob, 0..=OBJECTS_MAX),
             json!([]),
-            "Pickles of large objects. Other pickles refer to one by a persistent ID, which is its digest.",
+            "Blobs that the function can read, such as the large parts of its arguments.",
         ),
+        with_default(
+            "argument_jobs",
+            list(job(), 0..=OBJECTS_MAX),
+            json!([]),
+            "Python jobs whose values the function can read. List those that have not succeeded yet in `after` too.",
+        ),
+        with_default(
+            "outputs",
+            command::patterns(),
+            json!([]),
+            "The files, folders or globs to keep after each call. They may contain `{task}` and `{seed}`, and require a `batch_size` of 1.",
+        ),
+        with_default(
+            "optional_outputs",
+            command::patterns(),
+            json!([]),
+            "Like `outputs`, but a call need not produce them.",
+        ),
+        optional("calls_per_worker", Type::Integer(1..=ITEMS_MAX), "Replace a worker after this many calls."),
         optional("name", name(), "The function's name, for display."),
         with_default("env", command::environment(), json!({}), "Environment variables."),
         command::environment_values(),

@@ -1,7 +1,7 @@
 //! The `python` kind: a function, called once for each item on a warm worker. Each call is a task, and short ones share
 //! a lease.
 //!
-//! It is the [`command`](crate::command) kind with another way to start a task, and has the same [`TaskResult`], limits
+//! It is the [`command`] kind with another way to start a task, and has the same [`TaskResult`], limits
 //! and manifest. An agent gets a [`Payload`], loads the job's [`Spec`] once, and reads only the [`Payload::calls`] of each
 //! task. It returns a [`record`] for each call. Pickles are opaque bytes here and everywhere else in the hub.
 
@@ -20,7 +20,7 @@ pub use spec::Spec;
 
 use crate::canonical::{canonical, parse_checked};
 use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
-use crate::command::{Command, Outputs, PACK_BYTES_MAX, TaskResult};
+use crate::command::{self, Command, TaskResult, TreeEntry};
 use crate::faults::{Faults, FileFault};
 use crate::results::Document;
 use crate::{encoding, json};
@@ -28,7 +28,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, JobId, ShardIndex};
 use forge_projections::adapter::{
     Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
     SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
@@ -43,8 +43,6 @@ pub const KIND: &str = "python";
 pub const UV: &str = "uv";
 /// Maximum size of a task's value, which is the records of all its calls. The project's blob quota applies as well.
 pub const VALUE_BYTES_MAX: u64 = 16 << 30;
-/// The code with which an agent fails a task whose `packages` cannot be installed. It would recur on every agent.
-pub const ENVIRONMENT_FAILED: &str = "environment-failed";
 /// The spec travels with each task while all its copies together are no larger than this. Beyond that, it is a blob.
 const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 
@@ -57,18 +55,33 @@ struct PlanBody {
     spec: Digest,
     is_spec_stored: bool,
     inputs: Inputs,
+    has_outputs: bool,
+    /// The number of its first task within the job.
+    first: u32,
+    /// See [`Payload::arguments`].
+    arguments: Vec<Digest>,
 }
 
 impl PlanBody {
-    fn new(spec: &[u8], blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-        let Spec { items, batch_size, options, function, objects, .. } = parse_checked(spec);
+    fn new(spec: &[u8], arguments: Vec<Digest>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
+        let parsed: Spec = parse_checked(spec);
+        let (has_outputs, Spec { items, batch_size, options, function, objects, .. }) = (parsed.has_outputs(), parsed);
         let (item_bytes, items) = (items.bytes(blobs)?, items::count(&items, blobs)?);
         let sized = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
         let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
         let inputs =
             Inputs::new(objects.into_iter().chain(function.blob()).map(sized), vec![Column::new(1, [mean_kib])]);
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
-        Ok(PlanBody { items, log_limit: options.log_limit, spec: Digest::of(spec), is_spec_stored, inputs })
+        Ok(PlanBody {
+            items,
+            log_limit: options.log_limit,
+            spec: Digest::of(spec),
+            is_spec_stored,
+            inputs,
+            has_outputs,
+            first: 0,
+            arguments,
+        })
     }
 
     fn of(plan: &[u8]) -> PlanBody {
@@ -89,7 +102,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        6
+        8
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -98,17 +111,40 @@ impl Adapter for Python {
         if shard_cells.is_some() {
             faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to Python calls", "remove it");
         }
+        if read.as_ref().is_some_and(|read| read.has_outputs() && read.batch_size > 1) {
+            faults.add("/spec/batch_size", "not-applicable", "calls with output files cannot be batched", "remove it");
+        }
+        read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
+        if read.as_ref().is_some_and(|read| read.packages.is_some() && read.options.software().is_some()) {
+            faults.add(
+                "/spec/packages",
+                "not-applicable",
+                "`packages` cannot be added to an image or a conda environment",
+                "make them part of it",
+            );
+        }
+        // The hub copies the values of each.
+        if read.as_ref().is_some_and(|read| BTreeSet::from_iter(&read.argument_jobs).len() < read.argument_jobs.len()) {
+            faults.add("/spec/argument_jobs", "out-of-range", "a job is listed more than once", "list each job once");
+        }
         let read = faults.finish(read)?;
+        read.tasks(1).map_err(|fault| vec![fault])?;
         let sources = [&read.function, &read.items].into_iter().filter_map(Source::blob);
-        let inputs: BTreeSet<Digest> =
-            sources.chain(read.modules).chain(read.env_values).chain(read.objects.iter().copied()).collect();
+        let inputs: BTreeSet<Digest> = sources
+            .chain(read.modules)
+            .chain(read.env_values)
+            .chain(read.options.software_blobs())
+            .chain(read.objects.iter().copied())
+            .collect();
         Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
         let spec: Spec = parse_checked(spec);
-        let modules =
-            spec.read_modules(blobs).and_then(|files| files.iter().try_for_each(|file| file.check_blob(blobs)));
+        let modules = spec.read_modules(blobs).and_then(|files| {
+            spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
+            files.iter().try_for_each(|file| file.check_blob(blobs))
+        });
         let checks = [("/spec/modules", modules), ("/spec/items", items::check(&spec.items, blobs))];
         let fault = |(pointer, checked): (&str, Result<(), FileFault>)| Some(checked.err()?.at(pointer));
         let faults: Vec<SpecFault> = checks.into_iter().filter_map(fault).collect();
@@ -124,22 +160,21 @@ impl Adapter for Python {
     }
 
     fn plan(&self, past: &JobProgress<'_>, _hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-        let body = PlanBody::new(past.spec, blobs)?;
-        if body.is_spec_stored {
-            blobs.put(&mut core::iter::once(Ok(past.spec.to_vec())))?;
-        }
-        Ok(body.into_plan())
+        self.plan_with_files(past.spec, Vec::new(), blobs)
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
+        if spec.options.software().is_some() {
+            return spec.options.policy(spec.batch_size);
+        }
         let mut software = vec![format!("python-{}", spec.python)];
         software.extend(spec.packages.as_ref().map(|_| UV.into()));
         ExecutionPolicy { software, ..spec.options.policy(spec.batch_size) }
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        code == ENVIRONMENT_FAILED
+        code == command::software::ENVIRONMENT_FAILED
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
@@ -150,22 +185,23 @@ impl Adapter for Python {
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         let body = PlanBody::of(plan);
         let inline_spec = (!body.is_spec_stored).then(|| spec.to_vec());
-        Payload { task: shard, items: body.items, spec: body.spec, inline_spec }.encode()
+        Payload { task: shard, items: body.items, spec: body.spec, inline_spec, arguments: body.arguments }.encode()
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
-        // The value, the two logs and a pack.
-        UploadLimit { bytes: VALUE_BYTES_MAX + 2 * PlanBody::of(plan).log_limit + PACK_BYTES_MAX, blobs: 4 }
+        let PlanBody { log_limit, has_outputs, .. } = PlanBody::of(plan);
+        let UploadLimit { bytes, blobs } = command::upload_limit(log_limit, has_outputs);
+        UploadLimit { bytes: bytes + VALUE_BYTES_MAX, blobs: blobs + 1 }
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
-        verify::check_limits(&result, PlanBody::of(plan).log_limit)
-            | verify::unless(
-                result.outputs == Outputs::default() && result.outcome.checkpoint().is_none(),
-                CHECK_UNDECLARED,
-            )
+        let PlanBody { log_limit, has_outputs, .. } = PlanBody::of(plan);
+        let is_declared = (has_outputs || result.outputs.count() == 0) && result.outcome.checkpoint().is_none();
+        verify::check_limits(&result, log_limit)
+            | verify::check_inline_tree(&result)
+            | verify::unless(is_declared, CHECK_UNDECLARED)
             | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)
     }
 
@@ -175,13 +211,14 @@ impl Adapter for Python {
 
     fn check_blobs(
         &self,
-        _spec: &[u8],
-        _plan: &[u8],
-        _shard: ShardIndex,
+        spec: &[u8],
+        plan: &[u8],
+        shard: ShardIndex,
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        TaskResult::decode(result).map_or(Ok(CHECK_DECODE), |result| verify::check_slices(result.slices(), blobs))
+        let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
+        verify::check_blobs(result, patterns, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
@@ -190,6 +227,23 @@ impl Adapter for Python {
 }
 
 impl TaskAdapter for Python {
+    fn argument_jobs(&self, spec: &[u8]) -> Vec<JobId> {
+        parse_checked::<Spec>(spec).argument_jobs.iter().filter_map(|id| id.parse().ok()).collect()
+    }
+
+    fn plan_with_files(&self, spec: &[u8], trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        let arguments = trees.iter().flatten().map(|file| file.stored().copied().unwrap_or_default().digest).collect();
+        let body = PlanBody::new(spec, arguments, blobs)?;
+        if body.is_spec_stored {
+            blobs.put(&mut core::iter::once(Ok(spec.to_vec())))?;
+        }
+        Ok(body.into_plan())
+    }
+
+    fn renumber(&self, plan: &[u8], first: ShardIndex) -> Vec<u8> {
+        encoding::encode(&PlanBody { first, ..PlanBody::of(plan) })
+    }
+
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
         parse_checked::<Spec>(spec).options.default_memory_bytes()
     }

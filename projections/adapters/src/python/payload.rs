@@ -21,6 +21,8 @@ pub struct Payload {
     pub spec: Digest,
     /// The spec itself, unless the job is so large that it is the blob with that digest.
     pub inline_spec: Option<Vec<u8>>,
+    /// For each of [`Spec::argument_jobs`], the blob with the records of its calls.
+    pub arguments: Vec<Digest>,
 }
 
 /// One call of the function.

@@ -19,6 +19,8 @@ pub enum Status {
     Raised = 1,
     /// A JSON object with the `cause` and the `detail` of any other failure.
     Failed = 2,
+    /// Not a call: a JSON array with some of the files that the calls before it wrote, although they are not outputs.
+    Discarded = 3,
 }
 
 /// Returns what precedes contents of this many bytes.
@@ -52,7 +54,8 @@ pub fn failed(outcome: &Outcome, detail: &str) -> Vec<u8> {
 pub fn decode(mut value: &[u8]) -> Option<Vec<(Status, &[u8])>> {
     let mut records = Vec::new();
     while let Some((status, rest)) = value.split_first() {
-        let status = *[Status::Returned, Status::Raised, Status::Failed].get(usize::from(*status))?;
+        let status =
+            *[Status::Returned, Status::Raised, Status::Failed, Status::Discarded].get(usize::from(*status))?;
         let (bytes, rest) = rest.split_first_chunk()?;
         let (contents, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*bytes)).ok()?)?;
         records.push((status, contents));

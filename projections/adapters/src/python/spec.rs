@@ -1,13 +1,13 @@
 //! The spec of a Python job.
 
 use super::source::Source;
-use crate::command::{self, InputFile, TaskOptions, manifest};
+use crate::command::{self, InputFile, Pattern, TaskOptions, Tasks, manifest};
 use crate::faults::FileFault;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault, SpecFault};
 use serde::{Deserialize, Serialize};
 
 /// What to call, with which items. `hub/docs/reference/jobs.md` describes the fields.
@@ -24,6 +24,11 @@ pub struct Spec {
     /// The most calls that may share a lease.
     pub batch_size: u32,
     pub objects: Vec<Digest>,
+    /// The IDs of the jobs whose values the calls can read.
+    pub argument_jobs: Vec<String>,
+    pub outputs: Vec<String>,
+    pub optional_outputs: Vec<String>,
+    pub calls_per_worker: Option<u32>,
     /// The function's name, for display.
     pub name: Option<String>,
     pub env: BTreeMap<String, String>,
@@ -39,7 +44,27 @@ pub struct Spec {
 impl Spec {
     /// Returns the settings that the job shares with commands, as the spec of a command without arguments.
     pub fn settings(&self) -> command::Spec {
-        command::Spec { env: self.env.clone(), seed: self.seed, options: self.options.clone(), ..Default::default() }
+        command::Spec {
+            env: self.env.clone(),
+            seed: self.seed,
+            options: self.options.clone(),
+            outputs: self.outputs.clone(),
+            optional_outputs: self.optional_outputs.clone(),
+            ..Default::default()
+        }
+    }
+
+    pub(crate) fn tasks(&self, count: u64) -> Result<Tasks, SpecFault> {
+        Tasks::numbered(count, "item", self.settings())
+    }
+
+    pub fn has_outputs(&self) -> bool {
+        !(self.outputs.is_empty() && self.optional_outputs.is_empty())
+    }
+
+    /// Returns the patterns of a call's output files, starting with the required ones.
+    pub fn output_patterns(&self, task: u32) -> Vec<Pattern> {
+        self.tasks(1).map(|tasks| tasks.output_patterns(task, Vec::new())).unwrap_or_default()
     }
 
     /// Returns the files of `modules`, sorted by path. Their paths are safe, and do not collide.

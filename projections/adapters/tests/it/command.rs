@@ -103,23 +103,66 @@ fn task_gets_only_the_unshared_files_that_it_names() {
         [input("b/2", false), input("a", false), input("sim.py", true), input("b/1", false), input("b.txt", false)];
     let inputs = blobs.keep(&manifest::encode(&files));
     let each = json!([{"name": "f", "values": ["a", "b", "sim.py"]}]);
-    let job =
-        Job::plan(json!({"argv": ["wc", "{f}"], "each": each, "inputs": inputs, "file_parameters": ["f"]}), blobs);
+    let job = Job::plan(json!({"argv": ["wc", "{f}"], "each": each, "inputs": inputs, "task_inputs": ["{f}"]}), blobs);
     assert_eq!([0, 1, 2].map(|task| paths(&job.run(task).1.inputs).join(" ")), ["a", "b/1 b/2", ""]);
     assert_eq!(paths(job.run(0).0.shared_inputs()), ["sim.py"]);
 
-    let with = |path| command::plan(&job.spec, vec![input(path, true)], &job.blobs);
+    let with = |path| command::plan(&job.spec, vec![vec![input(path, true).entry]], &job.blobs);
     assert_eq!(with("b").map_err(|fault| fault.code), Err("path-collision"));
     let job = Job { plan: with("j7/out").expect("no collision"), ..job };
     assert_eq!(paths(job.run(0).0.shared_inputs()), ["j7/out", "sim.py"]);
 }
 
 #[test]
+fn task_gets_only_its_own_files_of_a_job_that_the_task_inputs_name() {
+    let each = json!([{"name": "s", "values": ["a", "b"]}, {"name": "mate", "values": ["2", ""]}]);
+    let spec = json!({"argv": ["wc"], "each": each, "task_inputs": ["./{s}.bam", "mates/{s}/{mate}", "header"]});
+    let spec = Command.check_spec(&spec, None).expect("a valid spec").spec;
+    let tree = |paths: &str| Vec::from_iter(paths.split(' ').map(|path| input(path, true).entry));
+    let job = Job::plan(json!({"argv": ["wc"]}), MemoryBlobs::default());
+    let plan = |trees: [&str; 3]| command::plan(&spec, trees.map(tree).into(), &job.blobs);
+    let fault = plan(["a.bam header", "mates/a/2 mates/b/2", "ref.fa"]).expect_err("a missing file");
+    assert!(fault.detail.starts_with("value 2 of `s`: \"b.bam\" is not"), "{}", fault.detail);
+    let twice = plan(["a.bam b.bam header", "mates/a/2 mates/b/2", "a.bam"]);
+    assert_eq!(twice.map_err(|fault| fault.code), Err("path-collision"));
+
+    let plan = plan(["b.bam a.bam log header", "mates/a/2 mates/b/2 log", "ref.fa"]).expect("all files exist");
+    let job = Job { spec, plan, ..job };
+    let own = [0, 1, 2, 3].map(|task| paths(&job.run(task).1.inputs).join(" "));
+    assert_eq!(own, ["a.bam mates/a/2", "a.bam", "b.bam mates/b/2", "b.bam"]);
+    assert_eq!(paths(job.run(0).0.shared_inputs()), ["header", "ref.fa"]);
+}
+
+#[test]
+fn small_spec_cannot_have_millions_of_paths_looked_up() {
+    let empty = command::Axis::Values { name: "e".into(), values: vec![String::new()] };
+    let each = vec![empty, command::Axis::Range { name: "n".into(), from: 1, to: 100_000, step: 1 }];
+    let spec = Spec { argv: vec!["wc".into()], each, task_inputs: vec!["{e}{n}".into(); 32], ..Spec::default() };
+    assert_eq!(command::validate(&spec, &[], &[]).map_err(|faults| faults[0].code), Err("too-many-inputs"));
+}
+
+#[test]
+fn format_or_expression_in_a_placeholder_is_rejected() {
+    let is_valid = |word: &&str| {
+        let each = vec![command::Axis::Range { name: "n".into(), from: 1, to: 2, step: 1 }];
+        command::validate(&Spec { argv: vec![word.to_string()], each, ..Spec::default() }, &[], &[]).is_ok()
+    };
+    assert_eq!(
+        ["{n:04d}", "{n!r}", "{n[0]}", "{n+1}", "{n%.gz}", "{n.stem.stem}", "{task:03}"].into_iter().find(is_valid),
+        None
+    );
+    assert_eq!(
+        ["{n++}", "{n+=$1}", "{n: .size}", "${n:-0}", "{{n:04d}}", "{x:.2f}"].into_iter().find(|word| !is_valid(word)),
+        None
+    );
+}
+
+#[test]
 fn client_is_told_the_row_that_lacks_its_file() {
     let each = vec![command::Axis::Table { table: Digest::default() }];
-    let spec = Spec { argv: vec!["wc".into()], each, file_parameters: vec!["f".into()], ..Spec::default() };
+    let spec = Spec { argv: vec!["wc".into()], each, task_inputs: vec!["{f}".into()], ..Spec::default() };
     let faults = command::validate(&spec, &[b"f\na\nb\n"], &[input("a", false)]).expect_err("a missing file");
-    assert_eq!(faults[0].detail, "row 2: `f` is \"b\", which is not among the inputs");
+    assert_eq!(faults[0].detail, "row 2 of `f`: \"b\" is not among the inputs");
 }
 
 #[test]

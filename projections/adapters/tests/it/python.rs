@@ -152,3 +152,16 @@ fn failed_call_is_recorded_as_json() {
     let expected = [&[2, json.len() as u8, 0, 0, 0, 0, 0, 0, 0][..], json].concat();
     assert_eq!(record::failed(&Outcome::Timeout, "a \"slow\" call"), expected);
 }
+
+#[test]
+fn call_can_return_only_its_own_outputs() {
+    let mut job = Job::plan(1, &json!({"outputs": ["{task}.png"]}));
+    job.plan.body = Python.renumber(&job.plan.body, 7);
+    let check = |path: &str| {
+        let outputs = Outputs::Inline(vec![TreeEntry::of_blob(path.into(), forge_event::Digest::of(&[]), 0)]);
+        let value = Some(TaskValue::Inline(record::encode(Status::Returned, b"N.")));
+        job.check(&TaskResult { outputs, value, ..TaskResult::default() })
+    };
+    assert_eq!(["7.png", "0.png"].map(check), [0, CHECK_UNDECLARED]);
+    assert_ne!(check("7.png/../../a"), 0);
+}

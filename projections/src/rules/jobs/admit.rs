@@ -226,11 +226,12 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
 pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64, may_wait: bool) -> Admitted {
     let (project, load) = (world.tenants.require(id)?, world.jobs.load(id));
     let ProjectLoad { open_count, unplanned_count, remaining_count, .. } = load;
+    let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
     let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
     if open_count >= OPEN_JOBS_MIN && (unplanned_count >= OPEN_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX) {
         return too_many(format!(
-            "project {id} has {open_count} open jobs, with {remaining_count} shards remaining and {unplanned_count} jobs \
+            "project `{name}` has {open_count} open jobs, with {remaining_count} shards remaining and {unplanned_count} jobs \
              not yet planned; retry when some have finished"
         ));
     }
@@ -238,7 +239,7 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
         project.quota.submissions_per_minute.filter(|limit| project.submissions_this_minute(world.at) >= *limit)
     {
         return too_many(format!(
-            "project {id} is limited to {limit} submissions per minute; retry in the next minute"
+            "project `{name}` is limited to {limit} submissions per minute; retry in the next minute"
         ));
     }
     if may_wait {
@@ -246,17 +247,17 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
     }
     if let Some(limit) = project.quota.credits_per_day.filter(|limit| project.spent_today(world.at) >= *limit) {
         return over_quota(format!(
-            "project {id} has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
+            "project `{name}` has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
         ));
     }
     let (quota, in_use) = (project.accumulator_bytes_max(), load.accumulator_bytes + load.expected_accumulator_bytes);
     let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
     if accumulator_bytes > quota {
-        return over_quota(format!("{}, which exceeds the quota of project {id} ({quota} bytes)", needs()));
+        return over_quota(format!("{}, which exceeds the quota of project `{name}` ({quota} bytes)", needs()));
     }
     if in_use + accumulator_bytes > quota {
         return too_many(format!(
-            "{}, but other jobs have reserved {in_use} of the {quota} bytes of project {id}; retry when one has finished",
+            "{}, but other jobs have reserved {in_use} of the {quota} bytes of project `{name}`; retry when one has finished",
             needs()
         ));
     }
@@ -337,9 +338,9 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
         Rejection::internal("a stage's shards must follow those of the previous stage")
     })?;
-    let last_pending = job.submitted.reuses.as_ref().and_then(|reuse| reuse.pending.0.last());
-    ensure((job.tasks.is_none() || e.last) && last_pending.is_none_or(|run| run.last <= last), || {
-        Rejection::internal("a job with tasks must have one stage, which includes all pending tasks")
+    let last_listed = job.submitted.reuses.as_ref().map_or(&job.reused.tasks, |reuse| &reuse.pending).0.last();
+    ensure((job.tasks.is_none() || e.last) && last_listed.is_none_or(|run| run.last <= last), || {
+        Rejection::internal("a job with tasks must have one stage, which includes all pending and reused tasks")
     })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")

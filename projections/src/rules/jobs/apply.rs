@@ -93,13 +93,12 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
     world.jobs.admit(e.job, world.batch.index);
     let job = &world.jobs[e.job];
-    world.scheduler.add_job(e.job, job);
+    world.scheduler.add_job(e.job, job, world.tenants.owner(job.by.key).unwrap_or_default());
     let (_, stage) = job.current_stage();
-    match &job.submitted.reuses {
-        Some(reuse) => world.scheduler.queue_pending_tasks(e.job, job, stage.shards, &reuse.pending, world.batch.index),
-        None => world.scheduler.queue_shards(e.job, job, &[stage.shards], world.batch.index),
-    }
+    world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
+    // All of its tasks may have been reused.
+    world.jobs.conclude_tasks(e.job, world.batch.index);
 }
 
 /// Records the progress of a job's shards, and keeps its project within its quota of running shards.

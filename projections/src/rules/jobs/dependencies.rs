@@ -28,7 +28,7 @@ pub fn is_dependency_folder(path: &str) -> bool {
 ///
 /// # Errors
 /// If the dependency is not a job of the project, or can no longer succeed. One that has retired is found only if it
-/// [has succeeded](Dependency::has_succeeded) or has been [reinstated](World::reinstate).
+/// [is met](Dependency::is_met) or has been [reinstated](World::reinstate).
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
     let (id, pointer) = (dependency.job, format!("/after/{position}/job"));
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
@@ -36,9 +36,9 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
         Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))
     };
     match job.map(|job| job.state) {
-        None if dependency.has_succeeded && world.jobs.may_be_retired(id) => Ok(()),
+        None if dependency.is_met && world.jobs.may_be_retired(id) => Ok(()),
         None => reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob),
-        Some(state @ (JobState::Failed | JobState::Cancelled)) => {
+        Some(state @ (JobState::Failed | JobState::Cancelled)) if !dependency.accepts_failure => {
             let remedy = Remedy::ReplaceDependency(id, dependency.folder.clone());
             reject("dependency-failed", format!("dependency {id} {}", state.outcome()), remedy)
         }

@@ -14,6 +14,7 @@ use forge_event::{Failure, *};
 
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;
+const VOLUMES_LISTED_MAX: usize = 16;
 /// The same for versions of software.
 const VERSIONS_LISTED_MAX: usize = 8;
 
@@ -54,47 +55,61 @@ impl Obstacle {
 }
 
 fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
-    let project = needed.project;
+    let (project, name) = (needed.project, &needed.project_name);
+    let lacking = |what: &str, missing: &dyn Fn(&CommandConsent) -> Vec<String>, remedy: fn(String) -> Remedy| {
+        let names = closest
+            .iter()
+            .map(|id| missing(&world.agents[*id].capabilities.commands))
+            .min_by_key(Vec::len)
+            .unwrap_or_default();
+        let detail =
+            format!("no agent provides all of the job's {what} for project `{name}` (missing: {})", names.join(", "));
+        (detail, names.into_iter().map(remedy).collect())
+    };
     let (detail, remedies) = match refusal {
         Refusal::Owner => {
-            let mut detail = format!("no agent's owner has allowed the commands of project {project}");
-            let mut remedies = vec![Remedy::AllowCommands(project)];
+            let mut detail = format!("no agent's owner has allowed the commands of project `{name}`");
+            let mut remedies = Vec::from_iter(closest.is_empty().then_some(Remedy::InviteAgent));
+            remedies.push(Remedy::AllowCommands(name.clone()));
             if world.scheduler.workers().allowed_providers(project).next().is_none() {
                 detail += ", and the project has allowed no provider";
-                remedies.push(Remedy::AllowProvider(project, None));
+                remedies.push(Remedy::AllowProvider(name.clone(), None));
             }
             (detail, remedies)
         }
         Refusal::Project => {
             let providers: BTreeSet<ProviderId> = closest.iter().map(|id| world.agents[*id].provider).collect();
-            let listed: Vec<String> = providers.iter().take(PROVIDERS_LISTED_MAX).map(ToString::to_string).collect();
+            let listed: Vec<String> = providers
+                .iter()
+                .take(PROVIDERS_LISTED_MAX)
+                .filter_map(|id| Some(world.agents.provider(*id)?.name.clone()))
+                .collect();
             let more = if providers.len() > listed.len() { ", …" } else { "" };
             let detail = format!(
-                "project {project} has not allowed any provider whose agents accept its commands ({}{more})",
+                "project `{name}` has not allowed any provider whose agents accept its commands ({}{more})",
                 listed.join(", ")
             );
-            (detail, vec![Remedy::AllowProvider(project, providers.first().copied())])
+            (detail, vec![Remedy::AllowProvider(name.clone(), listed.first().cloned())])
         }
         Refusal::Network => (
-            format!("the job needs the network, but no agent that runs the commands of project {project} allows it"),
-            vec![Remedy::AllowNetwork(project)],
+            format!("the job needs the network, but no agent that runs the commands of project `{name}` allows it"),
+            vec![Remedy::AllowNetwork(name.clone())],
         ),
         Refusal::Secret => {
-            let lacking = |id: &AgentId| {
-                let given = &world.agents[*id].capabilities.commands;
-                Vec::from_iter(
-                    needed.secrets.iter().filter(|name| !given.provides(name, project, &needed.project_name)).cloned(),
-                )
-            };
-            let lacking = closest.iter().map(lacking).min_by_key(Vec::len).unwrap_or_default();
-            let detail = format!(
-                "no agent provides all of the job's secrets for project {project} (missing: {})",
-                lacking.join(", ")
-            );
-            (detail, lacking.into_iter().map(Remedy::ProvideSecret).collect())
+            lacking("secrets", &|given| needed.missing_secrets(given).cloned().collect(), Remedy::ProvideSecret)
+        }
+        Refusal::Volume => {
+            let (detail, remedies) =
+                lacking("volumes", &|given| needed.missing_volumes(given).cloned().collect(), Remedy::ProvideVolume);
+            let offered = closest.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes);
+            let offered = offered
+                .filter(|(entry, _)| CommandConsent::is_entry_for(entry, project, name))
+                .map(|(_, volume)| &**volume);
+            let offered = Vec::from_iter(BTreeSet::from_iter(offered).into_iter().take(VOLUMES_LISTED_MAX)).join(", ");
+            (if offered.is_empty() { detail } else { format!("{detail}; agents offer {offered}") }, remedies)
         }
         Refusal::Quarantine => (
-            format!("every agent that may run the commands of project {project} is quarantined or removed"),
+            format!("every agent that may run the commands of project `{name}` is quarantined or removed"),
             vec![Remedy::ReleaseAgent],
         ),
     };

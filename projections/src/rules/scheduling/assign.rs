@@ -247,8 +247,8 @@ fn assign_new(d: &mut Decider<'_>) {
     }
 }
 
-/// The next job of one shape: its project's virtual time, the project, its own virtual time, the shape and the job.
-type NextJob = (u128, ProjectId, u128, u32, JobId);
+/// The next job of one shape: its project's virtual time, the project, its owner's and its own, the shape and the job.
+type NextJob = (u128, ProjectId, [u128; 2], u32, JobId);
 
 /// Returns the next job of each of these shapes, with the one to serve first on top.
 fn line_of(world: &World, shapes: impl Iterator<Item = u32>) -> BinaryHeap<Reverse<NextJob>> {

@@ -123,6 +123,7 @@ impl Adapter for Fake {
                 consent: Some(Consent {
                     network: spec["network"] == 1,
                     secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),
+                    volumes: Vec::new(),
                 }),
                 metering: Some(Metering {
                     time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),

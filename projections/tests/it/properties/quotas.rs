@@ -49,7 +49,10 @@ fn shard_quota_limits_started_shards() {
     assert_eq!(hub.leases(agent).len(), 3);
     let why = Explainer(&hub.leader).shard(ShardId { job, shard: 3 }, false).unwrap();
     assert_eq!(why.reason, Reason::ProjectLimit);
-    assert_eq!(why.suggestions, [forge_projections::Remedy::RaiseShardQuota(project, 6)]);
+    assert_eq!(
+        why.suggestions,
+        [forge_projections::Remedy::RaiseShardQuota(hub.leader.tenants[project].name.clone(), 6)]
+    );
 
     // Accepted results free up quota immediately.
     deliver(&mut hub, agent, job, Runs::span(0, 1));

@@ -276,6 +276,7 @@ impl Runner {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),
                 unconfined: false,
+                volumes: Vec::new(),
                 secrets: command
                     .list("secret_for")
                     .into_iter()
@@ -322,8 +323,14 @@ impl Runner {
         if command.has("critical") {
             job.verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
         }
-        let (folder, has_succeeded) = (command.text("folder"), command.has("succeeded"));
-        let dependency = |name: &String| Dependency { job: self.jobs[name], folder: folder.clone(), has_succeeded };
+        let (folder, accepts_failure, is_met) = (command.text("folder"), command.has("any"), command.has("succeeded"));
+        let dependency = |name: &String| Dependency {
+            job: self.jobs[name],
+            folder: folder.clone(),
+            accepts_failure,
+            is_met,
+            is_reused: false,
+        };
         job.after = command.list("after").iter().map(dependency).collect();
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;

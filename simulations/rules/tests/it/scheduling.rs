@@ -90,3 +90,21 @@ fn job_progresses_when_half_of_the_agents_leave() {
     assert!(took * 100 <= bound * 115, "{took} ms instead of {bound} ms");
     assert_eq!(cluster.accepted.values().sum::<u64>(), 20_000, "every shard counts once");
 }
+
+#[test]
+fn people_get_equal_shares_in_every_minute_while_agents_come_and_go() {
+    let mut cluster = Cluster::new(6);
+    cluster.add_agents(30, FAST);
+    let mut people = Vec::new();
+    for (person, job_count, priority) in [("anna", 12, 9), ("ben", 1, 0), ("carla", 3, 5), ("dev", 1, 9)] {
+        people.push(Vec::from_iter((0..job_count).map(|_| cluster.submit_as(person, priority, 100_000))));
+        let (leaving, before) =
+            (cluster.add_agents(10, FAST), Vec::from_iter(people.iter().map(|jobs| cluster.progress(jobs))));
+        let end = cluster.now().after(DurationMs(60_000));
+        cluster.run_until(|cluster| cluster.now() >= end);
+        leaving.into_iter().for_each(|agent| cluster.remove_agent(agent));
+        let shares = Vec::from_iter(people.iter().zip(before).map(|(jobs, before)| cluster.progress(jobs) - before));
+        let mean = shares.iter().sum::<u64>() / shares.len() as u64;
+        assert!(shares.iter().all(|share| share.abs_diff(mean) < mean / 10), "after {person} has arrived: {shares:?}");
+    }
+}

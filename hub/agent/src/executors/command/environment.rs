@@ -1,18 +1,19 @@
 //! The command line and the environment of a task, and the reason if it does not start.
 
 use super::gpus;
-use crate::runner::{self, ProcessSpec, Workspace, readable, tree};
+use crate::executors::environments::Installed;
+use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable, tree};
 use forge_adapters::command::check_path;
-use forge_event::LeaseId;
+use forge_event::{LeaseId, Resources};
 use forge_kernels::host::Stop;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
 
-/// The variables of the agent that tasks inherit, because they select its software and its locale.
-const INHERITED: [&str; 9] =
-    ["CONDA_PREFIX", "JAVA_HOME", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYENV_VERSION", "TZ", "VIRTUAL_ENV"];
+/// The variables of the agent that tasks inherit, besides [those that locate software](readable::software_variables).
+const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFLAGS FC FFLAGS JAVA_HOME LANG LC_ALL LDFLAGS \
+    LOADEDMODULES PATH PYENV_VERSION TZ VIRTUAL_ENV";
 const DEFAULTS: [(&str, &str); 5] = [
     ("LANG", "C.UTF-8"),
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
@@ -22,24 +23,32 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("USER", runner::USER),
 ];
 /// The variables that tell libraries how many cores to use. Without them, each task would use all of the machine's.
-const THREAD_COUNTS: [&str; 14] = [
-    "BLIS_NUM_THREADS",
-    "FORGE_CPUS",
-    "GOMAXPROCS",
-    "JULIA_NUM_THREADS",
-    "LOKY_MAX_CPU_COUNT",
-    "MKL_NUM_THREADS",
-    "NUMBA_NUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-    "OMP_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "POLARS_MAX_THREADS",
-    "PYTHON_CPU_COUNT",
-    "RAYON_NUM_THREADS",
-    "VECLIB_MAXIMUM_THREADS",
-];
+const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARALLEL_LEVEL DASK_NUM_WORKERS \
+    DOTNET_PROCESSOR_COUNT FORGE_CPUS GOMAXPROCS ITK_GLOBAL_DEFAULT_NUMBER_OF_THREADS JULIA_CPU_THREADS \
+    JULIA_NUM_THREADS LOKY_MAX_CPU_COUNT MC_CORES MKL_NUM_THREADS NUMBA_NUM_THREADS NUMEXPR_NUM_THREADS \
+    OMP_NUM_THREADS OPENBLAS_NUM_THREADS POLARS_MAX_THREADS PYTHON_CPU_COUNT RAYON_NUM_THREADS \
+    R_DATATABLE_NUM_THREADS TF_NUM_INTRAOP_THREADS TOKIO_WORKER_THREADS VECLIB_MAXIMUM_THREADS";
+/// The part of a task's memory that a garbage-collected heap may take. The rest is for code, stacks and buffers.
+const HEAP_PERCENT: u64 = 75;
 /// As much of a `#!` line as Linux reads.
 const INTERPRETER_BYTES_MAX: u64 = 256;
+
+/// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
+fn heap_sizes(Resources { cores, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
+    let (mib, heap_mib) = (memory_bytes >> 20, (memory_bytes >> 20) * HEAP_PERCENT / 100);
+    // Java 8 has had these flags only since update 191.
+    let java = format!(
+        "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cores} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"
+    );
+    let variables = [
+        ("FORGE_MEMORY_MIB", mib.to_string()),
+        ("GOMEMLIMIT", format!("{heap_mib}MiB")),
+        ("JAVA_TOOL_OPTIONS", java),
+        ("JULIA_HEAP_SIZE_HINT", format!("{heap_mib}M")),
+        ("NODE_OPTIONS", format!("--max-old-space-size={heap_mib}")),
+    ];
+    variables.into_iter().filter(move |_| heap_mib > 0).map(|(name, value)| (name.into(), value))
+}
 
 /// What all tasks of an agent start with.
 #[derive(Debug)]
@@ -52,7 +61,8 @@ pub struct Environment {
 impl Environment {
     pub fn new(launcher: Vec<String>) -> Environment {
         let mut variables = BTreeMap::from(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        variables.extend(INHERITED.iter().filter_map(|name| Some((name.to_string(), std::env::var(name).ok()?))));
+        variables.extend(readable::software_variables());
+        variables.extend(INHERITED.split(' ').filter_map(|name| Some((name.to_string(), std::env::var(name).ok()?))));
         let user_base = readable::python_user_base().and_then(|base| base.into_os_string().into_string().ok());
         variables.extend(user_base.map(|base| ("PYTHONUSERBASE".to_owned(), base)));
         Environment { launcher, variables }
@@ -81,19 +91,36 @@ impl Environment {
         argv: &[String],
         own_variables: &[(String, String)],
         lease: LeaseId,
-        cores: u32,
+        reserved: Resources,
         visible_gpus: String,
+        software: Option<&Installed>,
         workspace: &Workspace,
     ) -> ProcessSpec {
-        let mut variables = self.variables.clone();
-        variables.extend(THREAD_COUNTS.map(|name| (name.to_owned(), cores.to_string())));
-        variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
+        let mut variables =
+            BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cores.to_string())));
+        let is_host = workspace.isolation() == Isolation::Host;
+        if is_host {
+            let inherited = std::env::vars_os();
+            variables
+                .extend(inherited.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
+        } else {
+            variables.extend(
+                DEFAULTS
+                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                    .into_iter()
+                    .chain(heap_sizes(reserved)),
+            );
+            // The agent's search paths would mix its libraries into the job's own software.
+            variables.extend(software.map_or(&self.variables, |software| &software.variables).clone());
+            variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
+        }
         variables.extend(own_variables.iter().cloned());
-        let assigned = [
-            ("FORGE_JOB", lease.job.to_string()),
-            ("FORGE_ATTEMPT", lease.attempt.to_string()),
-            (gpus::VARIABLE, visible_gpus),
-        ];
+        for name in ["PATH", "LD_LIBRARY_PATH"].into_iter().filter(|_| workspace.has_image() && reserved.gpus > 0) {
+            let paths = variables.entry(name.into()).or_default();
+            *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
+        }
+        let assigned = [("FORGE_JOB", lease.job.to_string()), ("FORGE_ATTEMPT", lease.attempt.to_string())];
+        variables.extend((!is_host || !visible_gpus.is_empty()).then(|| (gpus::VARIABLE.to_owned(), visible_gpus)));
         variables.extend(assigned.map(|(name, value)| (name.to_owned(), value)));
         let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();
@@ -124,6 +151,12 @@ impl Environment {
             _ => "program-not-started",
         };
         let why = match (errno, input) {
+            (Errno::NOENT, None) if workspace.has_image() => {
+                "the image does not have it, or lacks its interpreter".into()
+            }
+            (Errno::NOENT, Some(_)) if workspace.has_image() && !is_name => {
+                "the image does not have its interpreter or dynamic loader".into()
+            }
             (Errno::NOENT, Some(_)) if is_name => {
                 format!("it is not on the agent's PATH, and the input of that name is `./{name}`")
             }

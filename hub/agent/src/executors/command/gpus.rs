@@ -1,6 +1,7 @@
 //! Gives each running task GPUs of its own.
 
 use crate::machine::gpu_model;
+use crate::runner::{Mount, on_path};
 use forge_kernels::host::Stop;
 use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +13,32 @@ const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/n
 /// Has a directory for each GPU, named after its PCI address.
 const DRIVER_FOLDER: &str = "/proc/driver/nvidia/gpus";
 pub const VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+/// Where a task in an image finds the [`driver_files`].
+pub const DRIVER_MOUNT: &str = "/task/nvidia";
+
+/// Returns the libraries and tools that have to match the kernel's driver, and so cannot be part of an image.
+pub fn driver_files() -> Vec<Mount> {
+    let folders = [format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH), "/usr/lib64".into(), "/usr/lib".into()];
+    let is_driver = |name: &str| {
+        ["libcuda.so", "libnvidia-", "libnvcuvid.so", "libnvoptix.so"].iter().any(|start| name.starts_with(start))
+    };
+    let libraries = folders
+        .into_iter()
+        .flat_map(fs::read_dir)
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.file_name().to_str().is_some_and(is_driver));
+    let files =
+        libraries.map(|entry| entry.path()).filter(|path| path.is_file()).chain(on_path("nvidia-smi", "/usr/bin"));
+    let mount = |path: std::path::PathBuf| {
+        Some(Mount {
+            target: format!("{DRIVER_MOUNT}/{}", path.file_name()?.to_str()?),
+            source: path.to_str()?.into(),
+            is_writable: false,
+        })
+    };
+    files.filter_map(mount).collect()
+}
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Gpu {

@@ -3,9 +3,10 @@
 //! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
 
 mod checkpoint;
+pub(super) mod denials;
 mod environment;
 pub(super) mod gpus;
-mod outputs;
+pub(super) mod outputs;
 mod sandboxes;
 
 pub(super) use sandboxes::Sandboxes;
@@ -24,6 +25,7 @@ use forge_event::JobId;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Blobs, Fault};
 use rustix::io::Errno;
+use sandboxes::Provided;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -37,8 +39,11 @@ pub struct Commands {
     sandboxes: Arc<Sandboxes>,
     /// The programs that running tasks and idle workspaces hold.
     programs: Mutex<Vec<(Slice, Weak<Program>)>>,
-    idle: Arc<Idle<(Key, Workspace, Arc<Program>)>>,
+    idle: Arc<Idle<Kept>>,
 }
+
+/// A workspace, and what has to outlive it.
+type Kept = (Key, Workspace, Arc<Program>, Provided);
 
 /// What a workspace is fixed to. Tasks with the same key can use it in turn.
 #[derive(PartialEq, Debug)]
@@ -82,17 +87,23 @@ impl Commands {
         }))
     }
 
-    fn workspace(&self, key: &Key, program: &Program, host: &mut dyn Host) -> Result<Workspace, Stop> {
-        if let Some((_, workspace, _)) = self.idle.take(|(known, ..)| known == key) {
+    fn workspace(
+        &self,
+        key: &Key,
+        program: &Program,
+        provided: &Provided,
+        host: &mut dyn Host,
+    ) -> Result<Workspace, Stop> {
+        if let Some((_, workspace, ..)) = self.idle.take(|(known, ..)| known == key) {
             return Ok(workspace);
         }
-        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), program.spec().options.network);
+        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);
         let inputs = SharedInputs {
             files: program.shared_inputs(),
             writable_folders: &key.writable_folders,
             has_other_tasks: program.task_count() > 1,
         };
-        self.sandboxes.workspace(key.limits, access, inputs, host)
+        self.sandboxes.workspace(self.sandboxes.sandbox.isolation(), key.limits, access, inputs, host)
     }
 
     /// Turns a report into a result, and finds the outputs.
@@ -173,15 +184,18 @@ impl Executor for Commands {
             return Ok(TaskResult { outcome: Outcome::Timeout, ..TaskResult::default() }.encode());
         }
         let limits = sandboxes.limits(reserved, Duration::from_millis(time_left.0), options);
+        let written = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
+        let own_paths = written.chain(invocation.inputs.iter().map(InputFile::path));
         let key = Key {
             job: lease.job,
             program: payload.program,
             limits,
             devices: gpus.devices(),
             name: invocation.argv.first().filter(|name| !name.contains('/')).cloned(),
-            writable_folders: writable_folders(program.shared_inputs(), &invocation),
+            writable_folders: writable_folders(program.shared_inputs(), own_paths),
         };
-        let mut workspace = self.workspace(&key, &program, host)?;
+        let provided = sandboxes.provide(options, host)?;
+        let mut workspace = self.workspace(&key, &program, &provided, host)?;
         runner::staging::fetch(invocation.inputs.iter().map(|file| &file.entry), host)?;
         invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
 
@@ -190,14 +204,15 @@ impl Executor for Commands {
             .iter()
             .chain(&invocation.checkpoint)
             .try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
-        let mut process = sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &workspace);
+        let mut process =
+            sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &provided, &workspace);
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit);
         attempt_of(host)?.start();
         let (grace_period, can_checkpoint) = (limits.grace_period, !invocation.checkpoint.is_empty());
         let mut capture =
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
-        let report = workspace.run(process, &mut capture)?;
+        let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
@@ -208,8 +223,11 @@ impl Executor for Commands {
         if (concluded.is_ok() || is_untouched)
             && let Some(workspace) = workspace.and_then(Workspace::reset)
         {
-            self.idle.put((key, workspace, program));
+            self.idle.put((key, workspace, program, provided));
         }
+        concluded
+            .iter()
+            .try_for_each(|result| denials::explain(sandboxes.sandbox.isolation(), &result.outcome, &logs))?;
         let fields = fields(logs.of(Stream::Stdout))?;
         Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
     }
@@ -271,8 +289,8 @@ impl Observer for Capture<'_> {
     }
 }
 
-/// Returns the folders of the `shared` inputs that hold an output or an input of this task. `shared` is sorted by path.
-fn writable_folders(shared: &[InputFile], invocation: &Invocation) -> BTreeSet<String> {
+/// Returns the folders of the `shared` inputs that hold any of a task's own `paths`. `shared` is sorted by path.
+pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<Item = &'p str>) -> BTreeSet<String> {
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");
         let is_empty_folder = |at: usize| shared[at].entry.kind == command::EntryKind::Folder;
@@ -281,8 +299,6 @@ fn writable_folders(shared: &[InputFile], invocation: &Invocation) -> BTreeSet<S
                 .get(shared.partition_point(|file| file.entry.path < prefix))
                 .is_some_and(|file| file.path().starts_with(&prefix))
     };
-    let outputs = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
-    let paths = outputs.chain(invocation.inputs.iter().map(InputFile::path));
     paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
 }
 

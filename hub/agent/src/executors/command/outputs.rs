@@ -1,4 +1,4 @@
-//! Finds the tree that a task has declared as its outputs, once all of its processes are gone.
+//! Finds the tree that a task has declared as its outputs.
 
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::{Workspace, parents, tree};
@@ -9,6 +9,7 @@ use forge_adapters::command::{
 use forge_event::Digest;
 use forge_projections::adapter::Fault;
 use rustix::fs::{FileType, readlinkat};
+use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
@@ -25,6 +26,9 @@ const ENTRY_BYTES_MAX: usize = 100;
 const WRITTEN_MAX: usize = 8;
 /// Maximum number of links in a row that are followed.
 const HOPS_MAX: usize = 8;
+/// The errors of the system that a task can cause, if only by replacing a file while it is being opened.
+const TASK_ERRORS: [Errno; 7] =
+    [Errno::ACCESS, Errno::PERM, Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO, Errno::AGAIN];
 
 /// An entry of the tree and, for a file, the path in the workspace that has its contents.
 pub struct Found {
@@ -224,11 +228,11 @@ impl<'a> Search<'a> {
         self.unsafe_path.get_or_insert_with(printable);
     }
 
-    /// Blames the task if it has made `path` unreadable, and the agent for any other error.
+    /// Blames the task if it has made `path` unreadable or is still changing it, and the agent for any other error.
     fn check<T>(&mut self, result: io::Result<T>, path: &str) -> Result<Option<T>, Fault> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(error) if Errno::from_io_error(&error).is_none_or(|errno| TASK_ERRORS.contains(&errno)) => {
                 self.reject(path);
                 Ok(None)
             }

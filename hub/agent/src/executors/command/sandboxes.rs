@@ -2,14 +2,27 @@
 
 use super::environment::Environment;
 use super::gpus::{self, Assigned, Gpus};
-use crate::executors::TaskConfig;
+use crate::executors::environments::{Environments, Installed};
+use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
-use crate::runner::{self, Access, InputSpace, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
+use crate::runner::{
+    self, Access, InputSpace, Isolation, Limits, Mount, ProcessSpec, Sandbox, SharedInputs, Workspace,
+};
 use forge_adapters::command::{Outcome, TaskOptions};
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+/// What a job's tasks get from this agent.
+#[derive(Debug)]
+pub struct Provided {
+    pub software: Option<Arc<Installed>>,
+    /// Each with its name.
+    volumes: Vec<(String, Mount)>,
+    has_network: bool,
+}
 
 /// Sets up the sandboxes in which an agent runs its clients' own code.
 #[derive(Debug)]
@@ -21,6 +34,8 @@ pub struct Sandboxes {
     pub input_space: InputSpace,
     pub gpus: Gpus,
     pub secrets: crate::executors::Secrets,
+    pub environments: Arc<Environments>,
+    volumes: Volumes,
     allows_network: bool,
     cores: u32,
     /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
@@ -33,6 +48,8 @@ impl Sandboxes {
         runner::hide(&config.data);
         let scratch_bytes = config.scratch_bytes;
         Sandboxes {
+            environments: Arc::new(Environments::new(config, sandbox.clone())),
+            volumes: config.volumes.clone(),
             sandbox,
             scratch: config.data.join(disk::SCRATCH_FOLDER),
             environment: Environment::new(config.launcher.clone()),
@@ -69,24 +86,61 @@ impl Sandboxes {
         Limits { scratch_bytes: limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0)), ..limits }
     }
 
+    /// Finds a job's volumes, and installs its software unless that has been done.
+    ///
+    /// # Errors
+    /// `volume-not-provided`, or see [`Environments::get`].
+    pub fn provide(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Provided, Stop> {
+        let attempt = super::attempt_of(host)?;
+        let (project, volumes) = (attempt.placement().project, self.volumes.select(&options.volumes, attempt)?);
+        if options.image.is_some() && !self.sandbox.isolation().has_namespaces() {
+            return Err(Stop::failed(
+                "sandbox-unavailable",
+                "this agent cannot run images, because it cannot create namespaces",
+            ));
+        }
+        Ok(Provided {
+            software: self.environments.of_job(project, options, host)?,
+            volumes,
+            has_network: options.network,
+        })
+    }
+
     /// Returns what a task may use whose program has this `name` on the `PATH`.
-    pub fn access(&self, name: Option<&str>, devices: Vec<String>, has_network: bool) -> Access {
-        let mut readable = self.environment.readable(name);
-        readable.extend(gpus::READABLE.iter().filter(|_| !devices.is_empty()).map(PathBuf::from));
-        Access { readable, devices, has_network, is_installer: false }
+    pub fn access(&self, name: Option<&str>, devices: Vec<String>, provided: &Provided) -> Access {
+        let (has_gpus, volumes) = (!devices.is_empty(), provided.volumes.iter());
+        let mut access = Access {
+            readable: gpus::READABLE.iter().filter(|_| has_gpus).map(PathBuf::from).collect(),
+            devices,
+            has_network: provided.has_network,
+            links: volumes.clone().map(|(name, mount)| (name.clone(), mount.target.clone())).collect(),
+            mounts: volumes.map(|(_, mount)| mount.clone()).collect(),
+            ..Access::default()
+        };
+        match &provided.software {
+            Some(image) if image.is_image => {
+                access.image = Some(image.prefix().to_string_lossy().into_owned());
+                access.mounts.extend(has_gpus.then(gpus::driver_files).into_iter().flatten());
+            }
+            conda => access.readable.extend(
+                self.environment.readable(name).into_iter().chain(conda.iter().map(|conda| conda.prefix().into())),
+            ),
+        }
+        access
     }
 
     /// # Errors
     /// See [`Workspace::new`].
     pub fn workspace(
         &self,
+        isolation: Isolation,
         limits: Limits,
         access: Access,
         inputs: SharedInputs<'_>,
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         crate::runner::staging::fetch(inputs.files.iter().map(|file| &file.entry), host)?;
-        Workspace::new(&self.sandbox, &self.scratch, &self.input_space, limits, access, inputs, host)
+        Workspace::new(&self.sandbox.at(isolation), &self.scratch, &self.input_space, limits, access, inputs, host)
     }
 
     /// Returns how to start `argv` with a job's own `variables`.
@@ -97,9 +151,19 @@ impl Sandboxes {
         lease: LeaseId,
         reserved: Resources,
         gpus: &Assigned,
+        provided: &Provided,
         workspace: &Workspace,
     ) -> ProcessSpec {
-        let visible_gpus = gpus.names(self.sandbox.isolation().confines_files());
-        self.environment.program(argv, variables, lease, reserved.cores.clamp(1, self.cores), visible_gpus, workspace)
+        let visible_gpus = gpus.names(workspace.isolation().confines_files());
+        let reserved = Resources { cores: reserved.cores.clamp(1, self.cores), ..reserved };
+        self.environment.program(
+            argv,
+            variables,
+            lease,
+            reserved,
+            visible_gpus,
+            provided.software.as_deref(),
+            workspace,
+        )
     }
 }

@@ -2,15 +2,16 @@
 //!
 //! A batch ends with the first call that fails or is slow. The hub queues the others again.
 
+use super::files;
 use super::process::{Process, Tag};
-use super::records::Records;
+use super::records::{MEMORY_BYTES_MAX, Records};
 use crate::attempt::{Contents, Stream};
-use crate::executors::command::{Capture, attempt_of, outcome_of};
+use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Usage};
-use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, TaskResult, fields_of};
+use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of};
 use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{Call, Payload, Source, Spec};
+use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
@@ -28,15 +29,23 @@ const MESSAGE_BYTES_MAX: u64 = 4 * FIELDS_BYTES_MAX as u64;
 const READ_BYTES_MAX: u64 = 1 << 20;
 /// How much of its standard error is quoted if an interpreter does not start.
 const QUOTED_BYTES_MAX: u64 = 600;
-/// A worker may keep objects that the current call does not use in this fraction of its memory.
-const CACHE_DIVISOR: u64 = 4;
+/// The part of a task's value that is kept free for the records that the agent adds.
+const ADDED_BYTES_MAX: u64 = 16 << 10;
+/// Maximum number of discarded files that are named.
+const DISCARDED_MAX: usize = 3;
 
 /// The calls that a worker is asked to make.
 #[derive(Serialize)]
 struct Request {
-    /// Whether the worker has to forget its function and its objects.
+    /// Whether the worker has to load the function again.
     is_new_job: bool,
-    cache_bytes: u64,
+    memory_bytes: u64,
+    scratch_bytes: u64,
+    /// A folder for temporary files.
+    scratch: String,
+    /// The outputs of the last call, which it deletes, and the folders that it creates for those of this one.
+    collected: Vec<String>,
+    folders: Vec<String>,
     variables: [(&'static str, String); 2],
     /// The number of the first call.
     task: u32,
@@ -82,6 +91,9 @@ pub struct Batch<'a> {
     /// Those before the current one.
     earlier: EarlierCalls,
     records: Records<'a>,
+    patterns: Vec<Pattern>,
+    folder: &'a Path,
+    scratch_bytes: u64,
     /// The limit on the records that workers send.
     value_bytes_max: u64,
     outcome: Outcome,
@@ -91,14 +103,14 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Reads the task's part of the index. Large records will be kept in `folder`.
+    /// Reads the task's part of the index. Large records and outputs will be kept in `folder`.
     pub fn new(
         spec: &'a Spec,
         payload: &'a Payload,
         lease: LeaseId,
         capture: Capture<'a>,
         folder: &'a Path,
-        value_bytes_max: u64,
+        scratch_bytes: u64,
     ) -> Result<Batch<'a>, Stop> {
         let count = attempt_of(capture.host)?.terms().map_or(1, |terms| terms.batch_size);
         Ok(Batch {
@@ -109,7 +121,10 @@ impl<'a> Batch<'a> {
             capture,
             earlier: EarlierCalls::default(),
             records: Records::new(folder),
-            value_bytes_max,
+            patterns: spec.output_patterns(lease.shard),
+            folder,
+            scratch_bytes,
+            value_bytes_max: scratch_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
             outcome: Outcome::default(),
             fields: None,
             duration: Duration::ZERO,
@@ -141,16 +156,64 @@ impl<'a> Batch<'a> {
         let is_reusable = served.is_ok();
         if let Err(interruption) = served {
             let (outcome, detail) = self.explain(interruption, &process, self.usage)?;
-            self.records.truncate(self.earlier.value_bytes);
-            self.records.append(&record::failed(&outcome, &detail))?;
-            self.outcome = outcome;
+            self.fail(outcome, &detail)?;
         }
         if attempt_of(self.capture.host)?.end(&self.outcome) || process.worker.is_interrupted {
             self.records.truncate(self.earlier.value_bytes);
             self.outcome = Outcome::Interrupted;
             return Ok(None);
         }
-        Ok(is_reusable.then_some(process))
+        let is_clean = self.patterns.is_empty() || self.collect(&mut process)?;
+        self.report_discarded(&mut process)?;
+        Ok((is_reusable && is_clean).then_some(process))
+    }
+
+    /// Replaces the record of the current call.
+    fn fail(&mut self, outcome: Outcome, detail: &str) -> Result<(), Fault> {
+        self.records.truncate(self.earlier.value_bytes);
+        self.records.append(&record::failed(&outcome, detail))?;
+        self.outcome = outcome;
+        Ok(())
+    }
+
+    /// Attaches the outputs of the only call. Returns `false` if it may have left some for the next call to find.
+    fn collect(&mut self, process: &mut Process) -> Result<bool, Stop> {
+        let (workspace, required) = (&process.worker.workspace, &self.patterns[..self.spec.outputs.len()]);
+        let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
+        process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
+        // Sparse files and links take more room as copies.
+        let copied = match found.iter().map(|found| found.entry.bytes()).sum::<u64>() <= self.scratch_bytes {
+            true => files::copy(found, workspace, self.folder, self.capture.host)?,
+            false => Err(Outcome::OutOfDisk),
+        };
+        match copied {
+            Ok(files) => attempt_of(self.capture.host)?.attach(files),
+            Err(outcome) => problem = Some(outcome),
+        }
+        let is_clean = matches!(problem, None | Some(Outcome::MissingOutput { .. }));
+        if let Some(outcome) = problem.filter(|_| self.outcome.is_success()) {
+            let detail = match &outcome {
+                Outcome::MissingOutput { pattern, .. } => format!("wrote no file that matches the output `{pattern}`"),
+                Outcome::UnsafeOutput(path) => format!("the output `{path}` is not a plain file, or is still changing"),
+                _ => "wrote more output files than can be kept".into(),
+            };
+            self.fail(outcome, &detail)?;
+        }
+        Ok(is_clean)
+    }
+
+    /// Tells a job, once for each worker, that it writes files which are not outputs.
+    fn report_discarded(&mut self, process: &mut Process) -> Result<(), Fault> {
+        let Some(before) = &process.files else { return Ok(()) };
+        let after = files::list(&process.worker.workspace);
+        let written = after.difference(before).map(|(path, ..)| path);
+        let discarded = written.filter(|path| process.collected.binary_search(path).is_err());
+        let paths = Vec::from_iter(discarded.take(DISCARDED_MAX).cloned());
+        if paths.is_empty() {
+            return Ok(());
+        }
+        process.files = None;
+        self.records.append(&record::encode(Status::Discarded, &serde_json::to_vec(&paths).expect("paths are JSON")))
     }
 
     fn await_start(&mut self, process: &mut Process) -> Result<(), Interruption> {
@@ -161,17 +224,25 @@ impl<'a> Batch<'a> {
     }
 
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
+        if process.job.is_none_or(|(job, _)| job != self.lease.job) {
+            process.files = Some(files::list(&process.worker.workspace));
+        }
+        self.calls.truncate((self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls) as usize);
+        let [.., scratch] = process.worker.workspace.directories();
         let (job, calls) = (Some((self.lease.job, self.payload.spec)), &self.calls);
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
-            cache_bytes: self.capture.host.resources().memory_bytes / CACHE_DIVISOR,
+            memory_bytes: self.capture.host.resources().memory_bytes,
+            scratch_bytes: self.scratch_bytes,
+            scratch,
+            collected: std::mem::take(&mut process.collected),
+            folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
             variables: [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", self.lease.attempt.to_string())],
             task: self.lease.shard,
             has_fields: self.spec.batch_size == 1,
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
             seeds: (self.lease.shard..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
         };
-        process.calls += calls.len();
         let (first, end) = (calls[0].pickle.start, calls[calls.len() - 1].pickle.end);
         let mut items =
             end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
@@ -183,6 +254,7 @@ impl<'a> Batch<'a> {
         let start = Instant::now();
         loop {
             attempt_of(self.capture.host)?.start();
+            process.calls += 1;
             self.outcome = self.receive_call(process)?;
             let count = self.earlier.count + 1;
             match (usize::from(count) == self.calls.len(), self.outcome.is_success()) {
@@ -254,7 +326,9 @@ impl<'a> Batch<'a> {
     fn read(&self, request: &[u8]) -> Result<Option<Vec<u8>>, Interruption> {
         let (name, offset, length): (String, u64, u64) =
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
-        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest)).map(Source::Blob);
+        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest));
+        let argument = self.spec.argument_jobs.iter().zip(&self.payload.arguments).find(|(job, _)| **job == name);
+        let object = object.or(argument.map(|(_, digest)| *digest)).map(Source::Blob);
         let source = match (name.as_str(), &object) {
             ("function", _) => &self.spec.function,
             ("items", _) => &self.spec.items,
@@ -262,14 +336,12 @@ impl<'a> Batch<'a> {
             (_, None) => return Ok(None),
         };
         let blobs = self.capture.host.blobs();
-        // A worker reads all of a function or an object, a little at a time.
-        if let Some((digest, shard)) = source.blob().zip(crate::blobs::ShardBlobs::of(self.capture.host))
-            && offset == 0
-            && name != "items"
-        {
-            shard.fetch([forge_adapters::command::Slice { digest, offset, bytes: source.bytes(blobs)? }])?;
+        let bytes = source.bytes(blobs)?.saturating_sub(offset).min(length);
+        // The worker is going to ask for the rest next.
+        if let Some((digest, shard)) = source.blob().zip(crate::blobs::ShardBlobs::of(self.capture.host)) {
+            shard.fetch([Slice { digest, offset, bytes }])?;
         }
-        let mut part = vec![0; source.bytes(blobs)?.saturating_sub(offset).min(length).min(READ_BYTES_MAX) as usize];
+        let mut part = vec![0; bytes.min(READ_BYTES_MAX) as usize];
         if !part.is_empty() {
             source.read(offset, &mut part, blobs)?;
         }

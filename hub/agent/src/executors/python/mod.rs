@@ -4,33 +4,32 @@
 //! The agent never unpickles anything.
 
 mod batch;
+mod files;
 pub(crate) mod interpreters;
 mod process;
 mod records;
 mod warm;
 
-use super::command::{Capture, Commands, Sandboxes, attempt_of};
+use super::command::{Capture, Commands, Sandboxes, attempt_of, writable_folders};
 use super::{Executor, TaskConfig};
 use crate::attempt::Contents;
 use crate::blobs::ShardBlobs;
-use crate::runner::{SharedInputs, Worker};
+use crate::runner::{Isolation, SharedInputs, Worker};
 use batch::Batch;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
-use forge_adapters::python::{self, Payload, Spec, VALUE_BYTES_MAX};
+use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Pattern, TaskValue};
+use forge_adapters::python::{self, Payload, Spec};
 use forge_event::{Digest, LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Blobs, Fault};
-use interpreters::Interpreters;
+use interpreters::{Interpreter, Interpreters};
 use process::Process;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use warm::{Purpose, Warm};
 
 /// Maximum number of cached specs. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
-/// The part of a task's value that is kept free for the record of a call that fails.
-const FAILURES_BYTES_MAX: u64 = 512;
 
 /// Runs the Python calls of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]
@@ -38,6 +37,7 @@ pub struct Calls {
     warm: Warm,
     sandboxes: Arc<Sandboxes>,
     interpreters: Interpreters,
+    isolation: Isolation,
     /// Oldest first.
     specs: Mutex<VecDeque<(Digest, Arc<Spec>)>>,
 }
@@ -48,7 +48,8 @@ impl Calls {
         let sandboxes = commands.sandboxes().clone();
         Calls {
             warm: Warm::new(config.cores as usize),
-            interpreters: Interpreters::new(config, &sandboxes.sandbox),
+            interpreters: Interpreters::new(config, sandboxes.environments.clone()),
+            isolation: if config.skips_python_sandbox { Isolation::Host } else { sandboxes.sandbox.isolation() },
             sandboxes,
             specs: Mutex::default(),
         }
@@ -78,26 +79,36 @@ impl Calls {
         let (Purpose { placement, reserved, spec, .. }, sandboxes) = (purpose, &self.sandboxes);
         self.warm.shrink_to(placement.room);
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
-        let interpreter =
-            self.interpreters.get(placement.project, &spec.python, spec.packages.as_deref(), capture.host)?;
+        let provided = sandboxes.provide(&spec.options, capture.host)?;
+        let interpreter = match provided.software.clone() {
+            Some(software) => Arc::new(Interpreter::within(software, &spec.python)?),
+            None => self.interpreters.get(placement.project, &spec.python, spec.packages.as_deref(), capture.host)?,
+        };
+        let isolation = if provided.software.is_some() { sandboxes.sandbox.isolation() } else { self.isolation };
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
-        let mut access = sandboxes.access(None, gpus.devices(), spec.options.network);
+        let mut access = sandboxes.access(None, gpus.devices(), &provided);
         access.readable.extend(interpreter.readable.iter().cloned());
-        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: true };
+        let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
+        let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true };
         // Each call has a time limit of its own.
-        let workspace = sandboxes.workspace(
-            sandboxes.limits(*reserved, Duration::MAX, &spec.options),
-            access,
-            inputs,
-            capture.host,
-        )?;
+        let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
+        // The agent's scratch space says nothing about the user's own disks.
+        limits.scratch_bytes.take_if(|_| isolation == Isolation::Host && reserved.scratch_bytes == 0);
+        let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
         let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
         let search_path = ("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path()));
-        let variables = Vec::from_iter([search_path].into_iter().chain(spec.env.clone()).chain(secrets));
-        let program = sandboxes.program(&Process::argv(&interpreter), &variables, lease, *reserved, &gpus, &workspace);
+        // The agent's own would take precedence over the packages that the job has pinned. Python ignores an empty value.
+        let cleared = ["PYTHONHOME", "PYTHONPATH"].into_iter().filter(|_| isolation != Isolation::Host);
+        let own = cleared
+            .map(|name| (name.to_owned(), String::new()))
+            .chain([search_path])
+            .filter(|_| provided.software.is_none());
+        let variables = Vec::from_iter(own.chain(spec.env.clone()).chain(secrets));
+        let program =
+            sandboxes.program(&Process::argv(&interpreter), &variables, lease, *reserved, &gpus, &provided, &workspace);
         Ok(Process::new(Worker::start(workspace, program, capture)?, gpus, interpreter))
     }
 }
@@ -142,8 +153,6 @@ impl Executor for Calls {
         };
         let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);
         let scratch_bytes = limits.scratch_bytes.unwrap_or(u64::MAX);
-        let value_bytes_max =
-            scratch_bytes.clamp(records::MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - FAILURES_BYTES_MAX);
 
         let capture = Capture {
             logs: &logs,
@@ -152,7 +161,7 @@ impl Executor for Calls {
             grace_period: limits.grace_period,
             can_checkpoint: false,
         };
-        let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, value_bytes_max)?;
+        let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, scratch_bytes)?;
 
         let process = match self.warm.take(&purpose, (lease.job, payload.spec)) {
             Some(process) => process,
@@ -163,6 +172,7 @@ impl Executor for Calls {
         }
         let (mut result, records) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;
+        super::command::denials::explain(self.isolation, &result.outcome, &logs)?;
         match records {
             Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {
                 result.value = Some(TaskValue::Inline(bytes));

@@ -26,7 +26,8 @@ pub enum Tag {
     Raised,
     /// Precedes a record: the fields of a return value, or the summary of an exception.
     Note,
-    /// `[name, offset, length]` as JSON. The name is `function`, `items` or the digest of an object.
+    /// `[name, offset, length]` as JSON. The name is `function`, `items`, the digest of an object or the ID of an
+    /// argument job. The reply has at most 1 MiB.
     Read,
     /// The interpreter has started.
     Ready,
@@ -43,8 +44,12 @@ pub struct Process {
     pub interpreter: Arc<Interpreter>,
     /// The job whose function it has loaded, with the digest of its spec. `None` until it has been sent a batch.
     pub job: Option<(JobId, Digest)>,
-    /// The number of calls that it has been sent.
-    pub calls: usize,
+    /// The number of calls that it has made.
+    pub calls: u32,
+    /// The outputs of its last call, which it deletes before the next.
+    pub collected: Vec<String>,
+    /// Its files when the job began, until the job has been told that it is writing others in vain.
+    pub files: Option<super::files::Listing>,
     buffer: Vec<u8>,
     unread: Range<usize>,
 }
@@ -56,7 +61,17 @@ impl Process {
     }
 
     pub fn new(worker: Worker, gpus: Assigned, interpreter: Arc<Interpreter>) -> Process {
-        Process { worker, _gpus: gpus, interpreter, job: None, calls: 0, buffer: vec![0; BUFFER_BYTES], unread: 0..0 }
+        Process {
+            worker,
+            _gpus: gpus,
+            interpreter,
+            job: None,
+            calls: 0,
+            collected: Vec::new(),
+            files: None,
+            buffer: vec![0; BUFFER_BYTES],
+            unread: 0..0,
+        }
     }
 
     /// Returns whether an idle process can take another batch.

@@ -20,7 +20,7 @@ const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const MEASURE_DEADLINE: Duration = Duration::from_secs(5);
 /// A process is replaced after this many calls, because the C library never frees the values of `FORGE_SEED`.
-const CALLS_MAX: usize = 200_000;
+const CALLS_MAX: u32 = 200_000;
 
 /// What a process was started for.
 #[derive(Clone, Debug)]
@@ -39,6 +39,9 @@ impl Purpose {
         };
         let (a, b) = (&self.spec, &other.spec);
         owner(self) == owner(other)
+            && (a.options.software(), &a.options.volumes) == (b.options.software(), &b.options.volumes)
+            && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
+                == (&b.outputs, &b.optional_outputs, b.calls_per_worker)
             && (&a.python, &a.packages, a.modules, &a.env, a.options.network, &a.options.secrets)
                 == (&b.python, &b.packages, b.modules, &b.env, b.options.network, &b.options.secrets)
     }
@@ -66,7 +69,7 @@ impl Warm {
 
     /// Keeps a process that has finished its batch.
     pub fn put(&self, purpose: Purpose, process: Process) {
-        if process.calls < CALLS_MAX {
+        if process.calls < purpose.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
             self.0.put((purpose, process));
         }
     }

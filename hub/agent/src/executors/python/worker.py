@@ -5,7 +5,6 @@ The agent runs this with `python -u -c`, on a socket as its standard input. `pro
 
 import contextlib
 import faulthandler
-import gc
 import io
 import json
 import os
@@ -15,8 +14,9 @@ import sys
 import time
 import traceback
 import types
-from collections.abc import Callable
 from typing import Any
+
+__tracebackhide__ = True
 
 RETURNED, RAISED, NOTE, READ, READY, LAST = 0, 1, 3, 4, 5, 6
 HEADER = struct.Struct("<BQ")
@@ -56,27 +56,27 @@ class Channel:
 
 
 class Download(io.RawIOBase):
-    """A range of the job's function, of its items or of one of its objects."""
+    """A range of the job's function, of its items, of one of its objects or of the values of an argument job."""
 
     def __init__(self, channel: Channel, name: str, start: int = 0, end: int = sys.maxsize) -> None:
         self.channel, self.name, self.offset, self.end = channel, name, start, end
+        self.unread = memoryview(b"")
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        wanted = min(len(buffer), READ_BYTES_MAX, self.end - self.offset)
-        if wanted == 0:
-            return 0
-        self.channel.send(READ, [json.dumps([self.name, self.offset, wanted]).encode()])
-        length = self.channel.length()
-        if length < 0:
-            raise pickle.UnpicklingError(f"{self.name} is not among the job's objects")
-        self.channel.reader.readinto(memoryview(buffer)[:length])
-        self.offset += length
-        if length < wanted:
-            self.end = self.offset
-        return length
+        if not self.unread and self.offset < self.end:
+            self.channel.send(READ, [json.dumps([self.name, self.offset, self.end - self.offset]).encode()])
+            if (length := self.channel.length()) < 0:
+                raise pickle.UnpicklingError(f"{self.name} is not among the job's objects")
+            self.offset = self.offset + length if length == READ_BYTES_MAX else self.end
+            if length <= len(buffer):
+                return self.channel.reader.readinto(memoryview(buffer)[:length])
+            self.unread = memoryview(self.channel.reader.read(length))
+        part, self.unread = self.unread[: len(buffer)], self.unread[len(buffer) :]
+        buffer[: len(part)] = part
+        return len(part)
 
 
 class Parts:
@@ -90,68 +90,52 @@ class Parts:
 
 
 class Job:
-    """What a worker keeps between the calls of one job."""
+    """The current job. A pickle gets it through the persistent ID ``job``, so that a function can read its blobs."""
 
-    def __init__(self, channel: Channel, cache_bytes: int) -> None:
-        self.channel, self.cache_bytes = channel, cache_bytes
-        self.function: Callable[[Any], Any] | None = None
-        self.loaded_bytes = 0
-        # The objects with the sizes of their pickles, least recently used first, and those of the current call.
-        self.objects: dict[str, tuple[Any, int]] = {}
-        self.in_use: set[str] = set()
+    def __init__(self, channel: Channel, work: str, batch: dict[str, Any]) -> None:
+        self.channel, self.work, self.scratch = channel, work, batch["scratch"]
+        self.memory_bytes, self.scratch_bytes = batch["memory_bytes"], batch["scratch_bytes"]
+        self.function: Any = None
+        # The client ships cloudpickle among the job's modules. A function may choose another pickler for its values.
+        self.pickler = sys.modules.get("cloudpickle", pickle).Pickler
+
+    def open(self, name: str, start: int = 0, end: int = sys.maxsize) -> io.BufferedReader:
+        return io.BufferedReader(Download(self.channel, name, start, end))
 
     def load(self, file: Any) -> Any:
         unpickler = Unpickler(file)
         unpickler.job = self
         return unpickler.load()
 
-    def download(self, name: str) -> tuple[Any, int]:
-        """Return the function or an object, and the size of its pickle."""
-        source = Download(self.channel, name)
-        value = self.load(io.BufferedReader(source, READ_BYTES_MAX))
-        self.loaded_bytes += source.offset
-        return value, source.offset
-
-    def object(self, digest: str) -> Any:
-        self.in_use.add(digest)
-        if digest not in self.objects:
-            unused = [known for known in self.objects if known not in self.in_use]
-            while sum(self.objects[known][1] for known in unused) > self.cache_bytes:
-                del self.objects[unused.pop(0)]
-        self.objects[digest] = self.objects.pop(digest) if digest in self.objects else self.download(digest)
-        return self.objects[digest][0]
+    def dump(self, value: Any) -> list[Any]:
+        if type(value) in SCALARS:
+            return [pickle.dumps(value, PROTOCOL)]
+        file = Parts()
+        self.pickler(file, PROTOCOL).dump(value)
+        return file.parts
 
     def call(self, item: Any, has_fields: bool) -> tuple[int, str | None, list[Any]]:
         """Call the function with the pickle in the file `item`. Return the status, a note and the record's contents."""
         try:
-            self.in_use.clear()
             if self.function is None:
-                self.function = self.download("function")[0]
+                self.function = self.load(self.open("function"))
             value = self.function(self.load(item))
             try:
-                parts = dump(value)
+                parts = self.dump(value)
             except Exception as error:
                 raise pickle.PicklingError(f"cannot pickle the return value: {error}") from error
             return RETURNED, fields(value) if has_fields else None, parts
         except BaseException as error:
-            return RAISED, *describe(error)
+            return RAISED, *describe(error, self)
 
 
 class Unpickler(pickle.Unpickler):
     job: Job
 
-    def persistent_load(self, digest: Any) -> Any:
-        return self.job.object(str(digest)[:100])
-
-
-def dump(value: Any) -> list[Any]:
-    if type(value) in SCALARS:
-        return [pickle.dumps(value, PROTOCOL)]
-    # The client ships cloudpickle among the job's modules.
-    module = sys.modules.get("cloudpickle", pickle)
-    file = Parts()
-    module.dump(value, file, PROTOCOL)
-    return file.parts
+    def persistent_load(self, name: Any) -> Job:
+        if name != "job":
+            raise pickle.UnpicklingError("the only persistent ID is `job`")
+        return self.job
 
 
 def fields(value: Any) -> str | None:
@@ -172,7 +156,7 @@ def fields(value: Any) -> str | None:
     return None
 
 
-def describe(error: BaseException) -> tuple[str, list[Any]]:
+def describe(error: BaseException, job: Job) -> tuple[str, list[Any]]:
     """Print an exception's traceback. Return its summary and its record, whatever its own methods raise."""
     kind = type(error)
     name = kind.__qualname__
@@ -183,12 +167,12 @@ def describe(error: BaseException) -> tuple[str, list[Any]]:
         message = str.__str__(str(error))
     summary = f"{name}: {message}" if message else name
     text, frames = summary + "\n", error.__traceback__
-    while frames is not None and frames.tb_frame.f_globals is globals():
+    while frames is not None and "__tracebackhide__" in frames.tb_frame.f_globals:
         frames = frames.tb_next
     with contextlib.suppress(BaseException):
         text = "".join(traceback.format_exception(kind, error, frames))
     with contextlib.suppress(BaseException):
-        pickled = b"".join(dump(error))
+        pickled = b"".join(job.dump(error))
     with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:
         stderr.write(text.encode(errors="backslashreplace"))
     # The agent masks only whole secrets, so the summary must not end inside the value of a variable.
@@ -207,6 +191,20 @@ def find_in_callers(name: str) -> Any:
     raise AttributeError(f"module '__main__' has no attribute '{name}'")
 
 
+def prepare_outputs(work: str, collected: list[str], folders: list[str]) -> None:
+    """Delete the last call's outputs with the folders that they leave empty, and create the folders for the next."""
+    for path in collected:
+        while path:
+            with contextlib.suppress(OSError):
+                os.unlink(f"{work}/{path}")
+            with contextlib.suppress(OSError):
+                os.rmdir(f"{work}/{path}")
+            path = os.path.dirname(path)
+    for folder in folders:
+        with contextlib.suppress(OSError):
+            os.makedirs(f"{work}/{folder}")
+
+
 def run(job: Job, batch: dict[str, Any]) -> None:
     channel, offsets, pid = job.channel, batch["offsets"], os.getpid()
     os.environ.update(batch["variables"])
@@ -216,11 +214,7 @@ def run(job: Job, batch: dict[str, Any]) -> None:
     for task, (seed, start, end) in enumerate(zip(batch["seeds"], offsets, offsets[1:], strict=False), batch["task"]):
         os.environ["FORGE_TASK"] = str(task)
         os.environ["FORGE_SEED"] = str(seed)
-        item: io.IOBase
-        if items is None:
-            item = io.BufferedReader(Download(channel, "items", start, end), READ_BYTES_MAX)
-        else:
-            item = io.BytesIO(items[start - first : end - first])
+        item = job.open("items", start, end) if items is None else io.BytesIO(items[start - first : end - first])
         status, note, parts = job.call(item, batch["has_fields"])
         if os.getpid() != pid:
             # The function has forked, and the child has returned from it too.
@@ -244,20 +238,15 @@ def main() -> None:
     sys.modules["forge_worker"] = sys.modules["__main__"]
     sys.modules["__main__"] = types.ModuleType("__main__")
     vars(sys.modules["__main__"])["__getattr__"] = find_in_callers
-    sys.path.insert(0, work)
+    sys.path[:0] = [work, f"{work}/.forge"]
     with contextlib.suppress(ImportError):
         __import__("cloudpickle")
     channel.send(READY, [])
-    job = Job(channel, 0)
     while True:
         batch = json.loads(channel.reader.read(channel.length()))
         if batch["is_new_job"]:
-            was_large = job.loaded_bytes > READ_BYTES_MAX
-            job = Job(channel, batch["cache_bytes"])
-            if was_large:
-                # A function that was pickled by value refers to itself through its globals.
-                gc.collect()
-            os.chdir(work)
+            job = Job(channel, work, batch)
+        prepare_outputs(work, batch["collected"], batch["folders"])
         run(job, batch)
 
 

@@ -69,6 +69,11 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     let isolation = profile.isolation;
     // If the machine runs out of memory, the kernel should kill a task rather than the agent.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    // Our allocator turns huge pages off, and tasks would inherit that. NumPy relies on them for large arrays.
+    let _ = thread::disable_transparent_huge_pages(false);
+    if isolation == Isolation::Host {
+        return std::env::set_current_dir(WORK).context("enter the scratch directory").and_then(|()| adopt_task());
+    }
     process::umask(Mode::from_raw_mode(0o022));
     let is_root = process::geteuid().is_root();
     if is_root {
@@ -95,9 +100,8 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     thread::set_no_new_privs(true).context("disable setuid programs")?;
     // Tasks have the same user, and could otherwise reach this process's memory and socket through `/proc`.
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")?;
-    process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
     // A change of user clears the death signal, so it is set afterwards.
-    process::set_parent_process_death_signal(Some(Signal::KILL)).context("set the death signal")?;
+    adopt_task()?;
     if isolation.has_namespaces() {
         // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
         process::setsid().context("start a session")?;
@@ -106,10 +110,12 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
         let allowed = seccomp::Allowed {
             // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
-            permissions: profile
-                .commands
-                .as_ref()
-                .is_some_and(|commands| isolation.has_namespaces() || is_root || commands.is_installer),
+            permissions: match &profile.commands {
+                Some(_) if isolation.has_namespaces() => seccomp::Permissions::Allowed,
+                Some(commands) if commands.is_installer => seccomp::Permissions::Ignored,
+                Some(_) if is_root => seccomp::Permissions::Allowed,
+                _ => seccomp::Permissions::Denied,
+            },
             internet_sockets: has_sockets,
             // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
             unix_sockets: has_sockets && isolation.has_namespaces(),
@@ -118,6 +124,12 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         seccomp::apply(allowed).context("install the seccomp filter")?;
     }
     Ok(())
+}
+
+/// Makes this process adopt the task's orphans, and end with its supervisor.
+fn adopt_task() -> io::Result<()> {
+    process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
+    process::set_parent_process_death_signal(Some(Signal::KILL)).context("set the death signal")
 }
 
 /// Whether the last task left nothing in the places that the agent cannot clean.
@@ -153,14 +165,18 @@ fn become_nobody() -> rustix::io::Result<()> {
 fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     let is_mounted = profile.isolation.has_namespaces();
     // A private root contains only what may be read.
-    let readable: Vec<&str> =
+    let mut readable: Vec<&str> =
         if is_mounted { vec!["/"] } else { profile.readable.iter().map(String::as_str).chain(PROC_FILES).collect() };
-    let writable: Vec<String> = match (&profile.commands, is_mounted) {
+    let mut writable: Vec<String> = match (&profile.commands, is_mounted) {
         (None, _) => Vec::new(),
         // CUDA names its threads through `/proc`.
         (Some(_), true) => vec![format!("../{HOME}"), format!("/{TMP}"), SHARED_MEMORY.into(), "/proc".into()],
         (Some(_), false) => vec![format!("../{HOME}"), format!("../{TMP}")],
     };
+    for mount in profile.mounts() {
+        let path = if is_mounted { &mount.target } else { &mount.source };
+        if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }
+    }
     let all = AccessFs::from_all(LANDLOCK);
     let ruleset = Ruleset::default().handle_access(all)?.scope(Scope::from_all(LANDLOCK))?.create()?;
     let ruleset = ruleset

@@ -1,13 +1,14 @@
 //! Builds a root directory that contains only what a task may see.
 
 use super::{SHARED_MEMORY, devices};
-use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, NOBODY, Profile, TMP, USER, WORK};
+use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, Mount, NOBODY, Profile, TMP, USER, WORK};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change, mount_remount, unmount,
 };
 use rustix::process::{getegid, geteuid};
 use std::ffi::CString;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -30,14 +31,22 @@ pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).context("make mounts private")?;
     let mount_points = mount_points().context("list the mounts")?;
     fs::create_dir_all(ROOT).context("create the root directory")?;
-    mount("tmpfs", ROOT, "tmpfs", RESTRICTED, c"mode=755,size=1m").context("mount the root directory")?;
+    mount("tmpfs", ROOT, "tmpfs", RESTRICTED, c"mode=755,size=16m").context("mount the root directory")?;
 
     bind(WORK, &inside(MOUNTED_BASE).join(WORK)).context("mount the scratch directory")?;
     if let Some(commands) = &profile.commands {
         add_command_files(commands, profile.limits.memory_bytes)?;
     }
     for path in &profile.readable {
-        bind_read_only(path, &mount_points).context(&format!("mount {path}"))?;
+        bind_read_only(path, &inside(path), &mount_points).context(&format!("mount {path}"))?;
+    }
+    for Mount { source, target, is_writable } in profile.mounts() {
+        let bound = if *is_writable {
+            bind(source, &inside(target))
+        } else {
+            bind_read_only(source, &inside(target), &mount_points)
+        };
+        bound.context(&format!("mount {target}"))?;
     }
     for path in devices(profile) {
         bind(path, &inside(path)).context(&format!("mount {path}"))?;
@@ -47,6 +56,9 @@ pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     }
     fs::create_dir_all(inside("/proc"))?;
     mount("proc", inside("/proc"), "proc", RESTRICTED | MountFlags::NOEXEC, None).context("mount /proc")?;
+    if let Some(image) = profile.commands.as_ref().and_then(|commands| commands.image.as_ref()) {
+        add_image(image.as_ref(), ROOT.as_ref()).context("mount the image")?;
+    }
 
     // This stacks the old root on top of the new one, from where it is detached; see pivot_root(2).
     std::env::set_current_dir(ROOT)?;
@@ -83,6 +95,24 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
     fs::write(inside("/etc/hosts"), format!("127.0.0.1 localhost {}\n::1 localhost\n", host.trim()))
 }
 
+/// Adds the entries of a folder of an image that the same folder of the new root does not have yet.
+///
+/// This comes last and follows no link, because the image's links lead to the machine's files until the root has changed.
+fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
+    let device = into.metadata()?.dev();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let (source, target, kind) = (entry.path(), into.join(entry.file_name()), entry.file_type()?);
+        match target.symlink_metadata() {
+            Ok(own) if own.is_dir() && own.dev() == device && kind.is_dir() => add_image(&source, &target)?,
+            Ok(_) => {}
+            Err(_) if kind.is_symlink() => std::os::unix::fs::symlink(fs::read_link(source)?, target)?,
+            Err(_) => bind(source, &target).and_then(|()| make_read_only(&target))?,
+        }
+    }
+    Ok(())
+}
+
 /// Returns where a path of the new root is until it becomes the root.
 fn inside(path: &str) -> PathBuf {
     Path::new(ROOT).join(path.trim_start_matches('/'))
@@ -99,14 +129,13 @@ fn bind(source: impl AsRef<Path>, target: &Path) -> io::Result<()> {
     Ok(mount_bind_recursive(source.as_ref(), target)?)
 }
 
-fn bind_read_only(path: &str, mount_points: &[PathBuf]) -> io::Result<()> {
-    let target = inside(path);
-    let source = match fs::canonicalize(path).and_then(|source| bind(&source, &target).map(|()| source)) {
+fn bind_read_only(path: &str, target: &Path, mount_points: &[PathBuf]) -> io::Result<()> {
+    let source = match fs::canonicalize(path).and_then(|source| bind(&source, target).map(|()| source)) {
         // Files next to a hidden directory are listed one by one, and may have been deleted since.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         bound => bound?,
     };
-    make_read_only(&target)?;
+    make_read_only(target)?;
     // A remount does not extend to the mounts beneath it.
     let beneath = mount_points.iter().filter(|point| **point != source);
     for point in beneath.filter_map(|point| point.strip_prefix(&source).ok()) {

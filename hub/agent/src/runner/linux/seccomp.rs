@@ -12,12 +12,20 @@ const SETXATTRAT: i64 = 463;
 /// What a runner's tasks may do that is otherwise denied.
 #[derive(Clone, Copy)]
 pub struct Allowed {
-    /// `chmod` and `truncate`.
-    pub permissions: bool,
+    pub permissions: Permissions,
     pub internet_sockets: bool,
     pub unix_sockets: bool,
     /// Signalling the confined process and changing its scheduling, which the next task would inherit.
     pub runner_control: bool,
+}
+
+/// What `chmod` does. Unless it is allowed, `truncate` is denied.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Permissions {
+    Allowed,
+    /// It reports success, but has no effect.
+    Ignored,
+    Denied,
 }
 
 const DENIED: &[i64] = &[
@@ -45,14 +53,13 @@ const DENIED: &[i64] = &[
     libc::SYS_unshare,
 ];
 
-/// Landlock does not control these (`truncate` only since Linux 6.2), and they could alter the blobs in the cache.
+/// Landlock does not control these, and they could alter the blobs in the cache.
 const PERMISSIONS: &[i64] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_chmod,
     libc::SYS_fchmod,
     libc::SYS_fchmodat,
     FCHMODAT2,
-    libc::SYS_truncate,
 ];
 
 /// Access control lists are permissions too, and `fallocate` takes disk space faster than it is measured. Programs
@@ -96,8 +103,10 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     rules.insert(libc::SYS_close_range, vec![when(2, MaskedEq(unshare), unshare)?]);
     // The limits of other processes.
     rules.insert(libc::SYS_prlimit64, vec![when(0, Ne, 0)?]);
-    if !allowed.permissions {
-        rules.extend(always(PERMISSIONS));
+    if allowed.permissions != Permissions::Allowed {
+        // Landlock has controlled it only since Linux 6.2.
+        rules.extend(always(&[libc::SYS_truncate]));
+        deny(always(PERMISSIONS), if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
     }
     if allowed.internet_sockets {
         let families = [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter();

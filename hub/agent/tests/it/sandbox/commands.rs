@@ -18,7 +18,7 @@ fn a_script_reads_its_inputs_and_returns_its_outputs() {
         echo '{"score": 3}' > /dev/stdout"#;
     let inputs = [("run.sh", text), ("data/deep/a.csv", "a"), ("data/1.own", "one "), ("data/2.own", "two ")];
     let spec = json!({"argv": ["./run.sh", "{file}"], "each": [{"name": "file", "values": ["data/1.own", "data/2.own"]}],
-        "file_parameters": ["file"], "outputs": ["data/**", "plots"]});
+        "task_inputs": ["{file}"], "outputs": ["data/**", "plots"]});
     for sandbox in &*SANDBOXES {
         let job = Job::new(sandbox, spec.clone(), &inputs);
         for (task, word) in [(0, "one"), (1, "two")] {
@@ -95,7 +95,7 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
 #[test]
 fn inputs_must_fit_into_the_agents_scratch_space() {
     let (small, large) = ("x".repeat(500 << 10), "x".repeat(800 << 10));
-    let spec = json!({"argv": ["sh", "-c", "echo started; [ {task} != 2 ] || sleep 1000"], "file_parameters": ["f"],
+    let spec = json!({"argv": ["sh", "-c", "echo started; [ {task} != 2 ] || sleep 1000"], "task_inputs": ["{f}"],
         "each": [{"name": "f", "values": ["large.own", "small.own", "small.own"]}]});
     let inputs = [("small.own", &*small), ("large.own", &*large)];
     let job = Job::configured(&SANDBOXES[0], spec, &inputs, |config| config.disk_bytes = 1 << 20);

@@ -80,8 +80,13 @@ impl Agent {
             "env": std::collections::BTreeMap::from_iter(env.iter().copied()),
         });
         let spec = Python.check_spec(&spec, None).expect("the spec is valid").spec;
-        let payload =
-            Payload { task: 0, items: statements.len() as u32, spec: Digest::of(&spec), inline_spec: Some(spec) };
+        let payload = Payload {
+            task: 0,
+            items: statements.len() as u32,
+            spec: Digest::of(&spec),
+            inline_spec: Some(spec),
+            arguments: Vec::new(),
+        };
         let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
         let terms = TaskTerms {
             batch_size: statements.len() as u32,
@@ -98,6 +103,7 @@ impl Agent {
         let describe = |(status, contents): (Status, &[u8])| match status {
             Status::Returned => "returned".into(),
             Status::Raised => "raised".into(),
+            Status::Discarded => String::from_utf8_lossy(contents).into(),
             Status::Failed => {
                 let failure: serde_json::Value = serde_json::from_slice(contents).expect("a failure is JSON");
                 failure["cause"].as_str().expect("a cause").to_owned()
@@ -147,6 +153,15 @@ fn batch_ends_with_its_first_failure_at_every_level() {
         let task = agent.run(&[COUNT, "import os; os.abort()", COUNT], &[]).expect("the task runs");
         assert_eq!(task.records, ["returned", "signal"]);
         assert_eq!([task.stdout, agent.count()], ["2", "1"], "only the crash ends the worker");
+    }
+}
+
+#[test]
+fn file_that_is_not_an_output_is_reported_once_at_every_level() {
+    for agent in SANDBOXES.iter().filter_map(Agent::new) {
+        let write = |name| agent.run(&[&format!("open('{name}', 'w').close()")], &[]).expect("the task runs").records;
+        assert_eq!(write("a.csv"), ["returned", r#"["a.csv"]"#]);
+        assert_eq!(write("b.csv"), ["returned"]);
     }
 }
 

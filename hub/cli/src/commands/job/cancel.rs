@@ -24,7 +24,7 @@ const REQUESTS_MAX: usize = 8;
   forge job cancel last
   forge job cancel j1842.17            one task; the others go on
   forge job cancel last --task 3,17
-  forge job cancel --label run=7       all active jobs that have this label")]
+  forge job cancel --label run=7       your active jobs that have this label")]
 pub struct Cancel {
     /// Job, task or sweep IDs, name prefixes, or `last`
     #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]
@@ -61,7 +61,8 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     }
     if names.is_empty() {
         let active = join(JobState::ALL.iter().filter(|state| !state.is_final()), ",", ToString::to_string);
-        let jobs = client.list::<Job>(&filters.or_in_states(active).apply("/v1/jobs")?, usize::MAX).await?.data;
+        let jobs =
+            client.list::<Job>(&filters.or_own().or_in_states(active).apply("/v1/jobs")?, usize::MAX).await?.data;
         targets.extend(jobs.iter().filter(|job| !job.state.is_final()).map(|job| (job.id.clone(), None)));
     }
     if is_interactive(session.global.yes) && !targets.is_empty() {

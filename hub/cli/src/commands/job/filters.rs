@@ -7,11 +7,14 @@ use forge_client::{encode, path};
 use forge_event::Timestamp;
 use std::collections::BTreeMap;
 
-#[derive(Args, Default, PartialEq)]
+#[derive(Args, Clone, Default, PartialEq)]
 pub struct Filters {
     /// Filter by name prefix
     #[arg(long, value_name = "PREFIX")]
     name: Option<String>,
+    /// Filter by owner: a name, `self`, or `*` for everybody [default: `*`, but `self` to cancel or wait]
+    #[arg(long, value_name = "NAME")]
+    owner: Option<String>,
     /// Filter by label; if repeated, all labels must match
     #[arg(long = "label", value_name = "K=V")]
     labels: Vec<String>,
@@ -41,6 +44,11 @@ impl Filters {
         Filters { state: self.state.or(Some(states)), ..self }
     }
 
+    /// Selects the caller's own jobs, unless an owner or a sweep was given.
+    pub fn or_own(self) -> Filters {
+        Filters { owner: self.owner.or(self.sweep.is_none().then(|| "self".into())), ..self }
+    }
+
     /// Appends the filters to the query of `base`.
     pub fn apply(&self, base: &str) -> Result<String, Failure> {
         let mut labels = BTreeMap::new();
@@ -53,6 +61,7 @@ impl Filters {
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [
             ("name_prefix", self.name.clone()),
+            ("owner", self.owner.clone().filter(|owner| owner != "*")),
             ("kind", self.kind.clone()),
             ("state", self.state.clone()),
             ("created_after", self.since.map(|since| since.to_string())),

@@ -45,7 +45,7 @@ pub enum Verb {
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
         /// Job or sweep IDs, name prefixes, or `last`
-        #[arg(required_unless_present_any = ["name", "labels", "sweep", "kind", "state", "since", "until", "search"])]
+        #[arg(required_unless_present_any = ["name", "owner", "labels", "sweep", "kind", "state", "since", "until", "search"])]
         ids: Vec<String>,
         #[command(flatten)]
         filters: Filters,
@@ -222,6 +222,7 @@ const SHARDS: &[Column<Shard>] = &[
     with_symbol(field!("STATE", state)),
     column("PROGRESS", |shard| text(&shard.percent.map(|percent| format!("{percent}%")))),
     field!("AGENT", agent),
+    field!("HOST", host),
     column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
     field!("FAILED", failed_attempts),
     wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started)))),
@@ -324,7 +325,8 @@ async fn wait(session: &Session, names: &[String], filters: &Filters) -> Command
         jobs.push(get(session, name).await?);
     }
     if has_filters {
-        let mut matching = session.client.list::<Job>(&filters.apply("/v1/jobs")?, usize::MAX).await?.data;
+        let mut matching =
+            session.client.list::<Job>(&filters.clone().or_own().apply("/v1/jobs")?, usize::MAX).await?.data;
         matching.retain(|job| jobs.iter().all(|named| named.id != job.id));
         jobs.extend(matching.into_iter().rev());
     }

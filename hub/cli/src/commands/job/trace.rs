@@ -207,7 +207,17 @@ mod tests {
         };
         let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];
         let (id, state) = ("j5.0".into(), ShardState::Verified);
-        Shard { id, stage: 0, state, percent: None, agent: None, attempts, attempts_complete: true, failed_attempts: 1 }
+        Shard {
+            host: None,
+            id,
+            stage: 0,
+            state,
+            percent: None,
+            agent: None,
+            attempts,
+            attempts_complete: true,
+            failed_attempts: 1,
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::inputs::{Inputs, default_name, relative};
 use super::options::RunOptions;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, shell_word};
-use forge_adapters::command::{Axis, Pattern, is_name};
+use forge_adapters::command::{Axis, Pattern, TaskOptions, is_name};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -41,11 +41,12 @@ pub fn placeholder(text: &str) -> Option<&str> {
 /// Other jobs can supply any file, so a job that `has_dependencies` is never rejected.
 pub fn check(
     options: &RunOptions,
+    task: &TaskOptions,
     inputs: &Inputs,
     first_values: &BTreeMap<String, String>,
     has_dependencies: bool,
 ) -> Result<(), Failure> {
-    let outputs: Vec<Pattern> =
+    let mut outputs: Vec<Pattern> =
         options.all_outputs().iter().filter_map(|text| Some(Pattern::new(&relative(text)?))).collect();
     if let Some((path, _)) = inputs
         .files
@@ -56,6 +57,8 @@ pub fn check(
             "`{path}` matches an output, but it is a read-only input; use `--writable-input` to change it"
         ));
     }
+    // Tasks have these without an input, too.
+    outputs.extend(task.volume_names().map(Pattern::new));
     let checker = Checker { inputs, outputs, first_values, has_dependencies };
     let mut warned = Vec::new();
     for Mistake { detail, fix, is_certain } in checker.mistakes(&options.command) {
@@ -110,7 +113,10 @@ impl Checker<'_> {
                 _ => self.word(program).filter(|_| placeholder(program).is_some()),
             };
         }
-        match relative(program).map(|name| self.inputs.files.get(&name)) {
+        match relative(program)
+            .filter(|name| self.inputs.contains(name) || !self.outputs.iter().any(|known| known.matches(name)))
+            .map(|name| self.inputs.files.get(&name))
+        {
             Some(Some(input)) if !input.is_executable => mistake(
                 format!("`{program}` is not executable"),
                 format!("run `chmod +x {quoted}`, or name its interpreter"),

@@ -1,6 +1,7 @@
 //! Finds the local files that become a job's inputs, and decides where tasks see them.
 
 use crate::arguments::each;
+use crate::remote::url::{self, is_url};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::shell_word;
 use bytes::Bytes;
@@ -20,6 +21,8 @@ const PIPE_BYTES_MAX: u64 = 256 << 20;
 pub enum Source {
     File(PathBuf),
     Memory(Bytes),
+    /// A file on a server, or a prefix in a bucket.
+    Url(String),
     /// An empty folder.
     Folder,
     /// A symbolic link with this target.
@@ -47,6 +50,10 @@ impl Role {
 }
 
 impl Input {
+    pub fn url(&self) -> Option<&str> {
+        if let Source::Url(url) = &self.source { Some(url) } else { None }
+    }
+
     pub fn new(source: Source, role: Role) -> Input {
         let bytes = if let Source::Memory(contents) = &source { contents.len() as u64 } else { 0 };
         Input { source, bytes, is_executable: false, mtime_ns: None, role }
@@ -70,14 +77,14 @@ impl Inputs {
     /// Adds the value of one `--input`: `PATH`, `PATH=NAME` or a pattern.
     pub fn add_option(&mut self, text: &str, role: Role) -> Result<(), Failure> {
         let exists = |path: &str| Path::new(path).symlink_metadata().is_ok();
-        match text.rsplit_once('=').filter(|_| !exists(text)) {
+        match if is_url(text) { rename_url(text) } else { text.rsplit_once('=').filter(|_| !exists(text)) } {
             Some((path, name)) => {
                 let invalid = || Failure::usage(format!("`--input {text}`: `{name}` is outside the task's folder"));
                 let name = relative(name).ok_or_else(|| invalid().with_fix("use a relative name without `..`"))?;
                 let name = if name.is_empty() && !Path::new(path).is_dir() { last_component(path) } else { name };
                 self.add(path, &name, role)
             }
-            None if !exists(text) && text.contains(['*', '?', '[']) => {
+            None if !exists(text) && !is_url(text) && text.contains(['*', '?', '[']) => {
                 let paths = each::matches(Path::new(text));
                 let paths = paths.map_err(|detail| Failure::usage(format!("`--input {text}`: {detail}")))?;
                 paths.iter().try_for_each(|path| self.add(path, &default_name(path), role))
@@ -90,6 +97,9 @@ impl Inputs {
     ///
     /// A relative link that stays inside that folder remains a link. Any other is followed.
     pub fn add(&mut self, path: &str, name: &str, role: Role) -> Result<(), Failure> {
+        if is_url(path) {
+            return url::check(path).and_then(|()| self.insert(name, Input::new(Source::Url(path.into()), role)));
+        }
         let local = Path::new(path);
         let metadata = fs::metadata(local).map_err(|error| unreadable(local, &error))?;
         if !metadata.is_file() && !metadata.is_dir() {
@@ -199,6 +209,17 @@ impl Inputs {
     }
 }
 
+/// Returns whether the value of an `--input` names a local file as it is, with or without `=NAME`.
+pub fn exists(text: &str) -> bool {
+    Path::new(text).exists()
+        || text.rsplit_once('=').is_some_and(|(path, name)| !name.contains('{') && Path::new(path).exists())
+}
+
+/// Splits `URL#NAME`. An `=` is too common in URLs to introduce the name.
+pub fn rename_url(text: &str) -> Option<(&str, &str)> {
+    text.rsplit_once('#')
+}
+
 fn is_same(one: &Source, other: &Source) -> bool {
     match (one, other) {
         (Source::File(one), Source::File(other)) => {
@@ -226,12 +247,16 @@ fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
 
 /// Normalizes a path that stays inside the current folder, which itself becomes the empty string.
 pub fn relative(path: &str) -> Option<String> {
-    let is_inside = !path.starts_with('/') && components(path).all(|name| name != "..");
+    let is_inside = !path.starts_with('/') && !is_url(path) && components(path).all(|name| name != "..");
     is_inside.then(|| components(path).collect::<Vec<_>>().join("/"))
 }
 
 fn last_component(path: &str) -> String {
-    components(path).next_back().filter(|name| *name != "..").unwrap_or_default().into()
+    components(if is_url(path) { url::location(path) } else { path })
+        .next_back()
+        .filter(|name| *name != "..")
+        .unwrap_or_default()
+        .into()
 }
 
 /// A path inside the current folder stays as it is, so that the same command works locally. Others lose their folder.

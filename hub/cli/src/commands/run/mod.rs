@@ -1,8 +1,11 @@
 //! `forge run`: the user's own program, once or for each combination of parameters.
 
 mod arguments;
+mod dry_run;
+mod earlier;
 mod inputs;
 mod options;
+mod parameters;
 mod request;
 mod retry;
 mod single;
@@ -25,13 +28,28 @@ use serde_json::{Value, json};
 
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.output;
-    let after = options.after.resolve(&session.client).await?;
-    let Prepared { body, blobs, task_count } = request::prepare(options, after)?;
+    let prepared = request::prepare(options, earlier::Earlier::resolve(session, options).await?)?;
+    if options.dry_run {
+        return dry_run::print(session, options, prepared).await;
+    }
+    let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
     // A folder that cannot be created should not be discovered after hours of computing.
     let save = options.save.as_deref().or(options.is_single().then_some(".".as_ref()));
     let save = save.filter(|_| !options.all_outputs().is_empty());
-    let save = save.map(|folder| Save::new(folder, Existing::Replace(&options.all_outputs()))).transpose()?;
+    let save = match save {
+        Some(folder) => Some(Save::new(folder, Existing::Replace(&options.all_outputs())).await?),
+        None => None,
+    };
     let has_warned = options.ignores_stdin() && arguments::warn_about_stdin();
+    let architecture = crate::software::architecture(body["requirements"]["cpu_class"].as_str());
+    if let Some((field, software)) = options.software.resolve(session, architecture).await? {
+        body["spec"][field] = json!(software);
+    }
+    // Reading the inputs can take minutes, so it comes last.
+    if !inputs.files.is_empty() {
+        let manifest = [upload::copy_remote(session, &inputs).await?, blobs.add_inputs(&inputs)?].concat();
+        body["spec"]["inputs"] = json!(blobs.add_manifest(&manifest));
+    }
     upload::all(session, blobs).await?;
 
     if options.is_single() {

@@ -25,7 +25,7 @@ Examples:
   Once, like a local command, with its output, files and exit code:
     forge run --input src --output app --cpus 8 -- cc -o app src/main.c
 
-A task sees only its inputs and the programs installed on the agent. If its last line of stdout is a JSON
+A task sees only its inputs, and its own or the agent's software. If its last line of stdout is a JSON
 object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
 {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
 values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
@@ -44,11 +44,11 @@ Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 1
 #[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
 #[command(group = clap::ArgGroup::new("kept").multiple(true))]
 pub struct RunOptions {
-    /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@FILES' or NAME=- (lines of
-    /// stdin); repeat for a grid
+    /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@[JOB:]FILES', NAME=- (lines of
+    /// stdin) or JOB: (its tasks); repeat for a grid
     #[arg(long, value_name = "VALUES")]
     pub each: Vec<String>,
-    /// Files or folders that every task gets, read-only; '{NAME}' gives each task the file that its row names
+    /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub inputs: Vec<String>,
     /// Like --input, but each task gets a private copy that it can change
@@ -63,12 +63,20 @@ pub struct RunOptions {
     /// Keep all of stdout as this output file, in place of a log
     #[arg(long, value_name = "PATH", group = "kept")]
     pub stdout: Option<String>,
-    /// Download the outputs to this folder [default without --each: the current folder]
+    /// Download the outputs to this folder or s3:// URL [default without --each: the current folder]
     #[arg(long, value_name = "DIR", requires = "kept", conflicts_with = "open")]
     pub save: Option<PathBuf>,
+    #[command(flatten)]
+    pub software: crate::software::SoftwareOptions,
+    /// Run only the tasks whose command, inputs or software differ from this job's
+    #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
+    pub reuse: Option<String>,
     /// Submit the job and return at once
     #[arg(long, conflicts_with = "save")]
     pub detach: bool,
+    /// Show the first commands and the inputs, and submit nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Format of the table
     // This replaces the global option, whose long name is taken.
     #[arg(
@@ -124,7 +132,7 @@ impl RunOptions {
 
     /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
     pub fn is_single(&self) -> bool {
-        self.each.is_empty() && !self.is_detached()
+        self.each.is_empty() && !self.is_detached() && !self.dry_run
     }
 
     /// Returns whether it returns at once. Nothing would close an open job while it waits.

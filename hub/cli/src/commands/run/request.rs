@@ -1,77 +1,73 @@
 //! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
 
 use super::arguments;
-use super::inputs::{self, Inputs, Role};
+use super::earlier::{self, Earlier};
+use super::inputs::{Inputs, Role};
 use super::options::RunOptions;
+use super::parameters::{ADD_EACH, Origin, Parameters};
 use super::upload::{self, Blobs};
 use crate::arguments::each::Each;
 use crate::arguments::flags;
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format, join};
-use bytes::Bytes;
 use clap::ValueEnum;
-use forge_adapters::command::{self, Axis, Spec, TaskOptions};
-use forge_api::dependency::DependencyRequest;
+use forge_adapters::command::{self, Spec, TaskOptions};
 use forge_api::fields::Request as _;
 use forge_event::ProjectId;
 use forge_projections::FieldFault;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// A longer list of values travels as a table, because the size of a spec is limited.
-const INLINE_BYTES_MAX: usize = 2048;
 /// Maximum length of a name that is derived from the command.
 const NAME_CHARS_MAX: usize = 32;
 /// The input that holds what `--stdin` has read.
 const STDIN: &str = ".forge-stdin";
-/// The fix for a placeholder in a job without parameters.
-const ADD_EACH: &str = "give the placeholder its values with `--each NAME=A,B,C` or `--each FILE.csv`, before the `--`";
 
 pub struct Prepared {
     pub body: Value,
     pub blobs: Blobs,
     pub task_count: u64,
+    pub inputs: Inputs,
+    pub parameters: Parameters,
 }
 
-/// The axes of a job, and the files that they need.
-#[derive(Default)]
-struct Parameters {
-    axes: Vec<Axis>,
-    /// The contents of the axes that are tables.
-    tables: Vec<Bytes>,
-    file_parameters: Vec<String>,
-    /// The first value of each parameter that may be the name of a file.
-    first_values: BTreeMap<String, String>,
-}
-
-pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> Result<Prepared, Failure> {
+pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, Failure> {
     check_options(options)?;
-    let (mut inputs, mut parameters, mut blobs) =
-        (Inputs::new(&options.all_outputs()), Parameters::default(), Blobs::default());
-    let mut per_task = BTreeMap::new();
-    let writable = options.writable_inputs.iter().map(|text| (text, true));
-    for (text, is_writable) in options.inputs.iter().map(|text| (text, false)).chain(writable) {
-        match arguments::placeholder(text) {
-            Some(name) => drop(per_task.insert(name, Role { is_shared: false, is_writable })),
-            None => inputs.add_option(text, Role { is_shared: true, is_writable })?,
-        }
-    }
-    for text in &options.each {
-        parameters.add(text, &per_task, &mut inputs, &mut blobs)?;
-    }
-    if let Some(name) = per_task.keys().find(|name| parameters.file_parameters.iter().all(|known| known != *name)) {
-        let failure = Failure::usage(format!("`--input {{{name}}}`: no table or list has a parameter named `{name}`"));
-        let use_column = "use the name of a column whose values are the paths of files or folders";
-        return Err(failure.with_fix(if options.each.is_empty() { ADD_EACH } else { use_column }));
-    }
+    let (mut inputs, mut blobs) = (Inputs::new(&options.all_outputs()), Blobs::default());
+    let local = options
+        .inputs
+        .iter()
+        .filter(|text| earlier::reference(text).is_none())
+        .map(|text| (text.clone(), Role::SHARED));
+    let writable =
+        options.writable_inputs.iter().map(|text| (text.clone(), Role { is_writable: true, ..Role::SHARED }));
+    let each = options
+        .each
+        .iter()
+        .map(|text| match earlier.each.remove(text) {
+            Some(each) => Ok((each, Origin::Job)),
+            None => Each::parse(text).map(|each| (each, Origin::User)),
+        })
+        .collect::<Result<_, _>>()?;
+    let mut parameters =
+        Parameters::new(each, local.chain(writable).collect(), &options.command, &mut inputs, &mut blobs)?;
+    let after = Some(earlier.after).filter(|after| !after.is_empty());
     let mut job = options.job.given.clone();
     let mut spec = spec(options, &parameters, &mut job)?;
-    let tables: Vec<&[u8]> = parameters.tables.iter().map(|table| &table[..]).collect();
+    let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
-    arguments::check(options, &inputs, &parameters.first_values, after.is_some())?;
+    // Only the hub can tell whether these exist, once their jobs have finished.
+    earlier.inputs.iter().try_for_each(|text| parameters.parse_input(text).map(drop))?;
+    parameters.task_inputs.extend(earlier.inputs);
+    spec.task_inputs.clone_from(&parameters.task_inputs);
+    let has_dependencies = after.iter().flatten().any(|after| after.folder.as_deref() != Some(""));
+    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), has_dependencies)?;
+    if after.iter().flatten().any(|after| after.reuse.is_some())
+        && (spec.options.network || !spec.options.volumes.is_empty())
+    {
+        output::warn("`--reuse` does not notice changes in a volume or on the network");
+    }
     arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
-    arguments::warn_about_script(&options.command, &parameters.file_parameters);
+    arguments::warn_about_script(&options.command, &parameters.files());
 
     if options.stdin {
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
@@ -85,12 +81,7 @@ pub fn prepare(options: &RunOptions, after: Option<Vec<DependencyRequest>>) -> R
     let checked = forge_api::submit::read(&body, ProjectId::default(), &forge_adapters::Registry);
     checked.map_err(|faults| rejected(options, faults))?;
 
-    // Reading the inputs can take minutes, so it comes last.
-    if !inputs.files.is_empty() {
-        let manifest = blobs.add_inputs(&inputs)?;
-        body["spec"]["inputs"] = blobs.add_manifest(&manifest).to_string().into();
-    }
-    Ok(Prepared { body, blobs, task_count })
+    Ok(Prepared { body, blobs, task_count, inputs, parameters })
 }
 
 fn check_options(options: &RunOptions) -> Result<(), Failure> {
@@ -105,86 +96,15 @@ fn check_options(options: &RunOptions) -> Result<(), Failure> {
     }
 }
 
-impl Parameters {
-    /// Adds one `--each`, and the files that it names. `per_task` has the parameters that `--input` names.
-    fn add(
-        &mut self,
-        text: &str,
-        per_task: &BTreeMap<&str, Role>,
-        inputs: &mut Inputs,
-        blobs: &mut Blobs,
-    ) -> Result<(), Failure> {
-        match Each::parse(text)? {
-            Each::Inline(Axis::Values { name, values }) => {
-                self.add_parameter(&name, &mut values.iter().map(String::as_str), per_task, inputs)?;
-                self.add_values(name, values, blobs);
-            }
-            Each::Inline(axis) => self.axes.push(axis),
-            Each::Files { name, paths } => {
-                let values = inputs::names_of_matches(&paths);
-                let role = per_task.get(&*name).copied().unwrap_or(Role { is_shared: false, is_writable: false });
-                paths.iter().zip(&values).try_for_each(|(path, value)| inputs.add(path, value, role))?;
-                self.file_parameters.push(name.clone());
-                self.add_values(name, values, blobs);
-            }
-            Each::Table { source, csv, table } => {
-                for (column, name) in table.columns().iter().enumerate() {
-                    let mut values = (0..table.row_count()).filter_map(|row| table.row(row).nth(column));
-                    self.add_parameter(name, &mut values, per_task, inputs)?;
-                }
-                self.add_table(&source, csv, blobs);
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds the files that a parameter's values name, if `--input` asks for that.
-    fn add_parameter(
-        &mut self,
-        name: &str,
-        values: &mut dyn Iterator<Item = &str>,
-        per_task: &BTreeMap<&str, Role>,
-        inputs: &mut Inputs,
-    ) -> Result<(), Failure> {
-        if !per_task.contains_key(name) {
-            self.first_values.extend(values.next().map(|value| (name.into(), value.into())));
-            return Ok(());
-        }
-        let mut seen = BTreeSet::new();
-        for (row, value) in (1u64..).zip(values).filter(|(_, value)| seen.insert(*value)) {
-            let context = format!("row {row} of `{name}`");
-            // The program gets the value as it is written, so the file must have that very path.
-            command::check_path(value).map_err(|why| {
-                let fix = "write paths relative to the current folder, such as `data/a.txt`";
-                Failure::usage(format!("{context}: {value:?} {why}")).with_fix(fix)
-            })?;
-            inputs.add(value, value, per_task[name]).map_err(|failure| failure.with_context(&context))?;
-        }
-        self.file_parameters.push(name.into());
-        Ok(())
-    }
-
-    fn add_values(&mut self, name: String, values: Vec<String>, blobs: &mut Blobs) {
-        // A table would accept an invalid name by changing it.
-        if values.iter().map(|value| value.len() + 3).sum::<usize>() <= INLINE_BYTES_MAX || !command::is_name(&name) {
-            return self.axes.push(Axis::Values { name, values });
-        }
-        let rows = join(&values, "", |value| format!("\"{}\"\n", value.replace('"', "\"\"")));
-        self.add_table(&format!("{name}.csv"), format!("{name}\n{rows}").into(), blobs);
-    }
-
-    fn add_table(&mut self, name: &str, csv: Vec<u8>, blobs: &mut Blobs) {
-        let csv = Bytes::from(csv);
-        self.axes.push(Axis::Table { table: blobs.add(name, csv.clone()) });
-        self.tables.push(csv);
-    }
-}
-
 /// Leaves it to an open job to set the options that were not given. `job` has those that only a whole job can have.
 fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Failure> {
-    if job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({}))) {
-        return Err(Failure::usage("added tasks have the name, labels, limits and requirements of their job")
-            .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
+    if !options.software.given().is_empty()
+        || job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({})))
+    {
+        return Err(Failure::usage(
+            "added tasks have the name, labels, limits, requirements and software of their job",
+        )
+        .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
     }
     // A null would remove an inherited column, such as `cpus_from`.
     spec.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
@@ -219,7 +139,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         argv: options.command.clone(),
         each: parameters.axes.clone(),
         inputs: None,
-        file_parameters: parameters.file_parameters.clone(),
+        task_inputs: parameters.task_inputs.clone(),
         outputs: options.outputs.clone(),
         optional_outputs: options.optional_outputs.clone(),
         stdout: options.stdout.clone(),
@@ -298,7 +218,7 @@ mod tests {
     fn prepared(line: &str) -> Result<Prepared, String> {
         let cli = Cli::try_parse_from(["forge", "run"].into_iter().chain(line.split(' '))).expect(line);
         let TopLevel::Run(options) = cli.command else { panic!("{line}") };
-        prepare(&options, None).map_err(|failure| failure.to_string())
+        prepare(&options, Earlier::default()).map_err(|failure| failure.to_string())
     }
 
     #[test]
@@ -326,8 +246,8 @@ mod tests {
             ("--output json -- true", "names a file"),
             ("--retries 70000 -- true", "`--retries`: "),
             ("--priority 10 -- true", "`--priority`: "),
-            ("--each f=Cargo.toml,nothing --input {f} -- true", "row 2 of `f`: cannot read"),
-            ("--input {f} -- true", "no table or list"),
+            ("--each f=Cargo.toml,nothing --input {f} -- true", "value 2 of `f`: cannot read"),
+            ("--input {f} -- true", "`--input {f}`: unknown placeholder"),
         ] {
             let failure = prepared(line).err().unwrap_or_default();
             assert!(failure.contains(expected), "{line}: {failure}");

@@ -64,6 +64,8 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
 
     let mut blobs = Blobs::default();
     let mut manifest = blobs.add_inputs(&inputs)?;
+    manifest.extend(upload::copy_remote(session, &inputs).await?);
+    manifest.iter().for_each(|file| drop(kept.remove(file.path())));
     manifest.extend(kept.into_values());
     let digest = blobs.add_manifest(&manifest);
     upload::all(session, blobs).await?;

@@ -100,7 +100,12 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     if !format.is_table() && format != Format::Id {
         tasks::print_rows(session, &job, false).await?;
     }
-    save.map_or(Ok(()), |save| save.finish(id))?;
+    if let Some(save) = save {
+        save.finish(id).await?;
+    }
+    if job.tasks.is_some_and(|tasks| tasks.reused > 0) {
+        output::note(format, &format!("{id} reused the earlier result, because nothing has changed"));
+    }
     let code = exit_code(&job, &task)?;
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);

@@ -4,19 +4,19 @@
 
 use super::inputs::Input;
 use super::inputs::{Inputs, Source};
+use crate::remote::{self, url};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::progress::Progress;
 use bytes::Bytes;
 use forge_adapters::command::InputFile;
 use forge_adapters::command::{EntryKind, Slice, TreeEntry, manifest};
-use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_api::{Code, readable};
 use forge_client::Keep;
-use forge_client::{Request, SMALL_BYTES_MAX, hash_file};
+use forge_client::{SMALL_BYTES_MAX, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Arc;
@@ -60,11 +60,15 @@ impl Blobs {
         digest
     }
 
+    pub fn bytes(&self) -> u64 {
+        self.0.values().map(|blob| blob.bytes).sum()
+    }
+
     pub fn add_manifest(&mut self, manifest: &[InputFile]) -> Digest {
         self.add("inputs.json", manifest::encode(manifest).into())
     }
 
-    /// Reads all inputs, and returns their manifest. Identical files are stored once.
+    /// Reads all local inputs, and returns their manifest. Identical files are stored once.
     pub fn add_inputs(&mut self, inputs: &Inputs) -> Result<Vec<InputFile>, Failure> {
         self.add_packed(inputs, PACK_BYTES_MEAN)
     }
@@ -74,7 +78,9 @@ impl Blobs {
         // A task should not have to download other tasks' files to get the shared ones.
         for is_shared in [true, false] {
             let (mut pack, mut places, mut files) = (Pack::default(), BTreeMap::new(), Vec::new());
-            for (name, input) in inputs.files.iter().filter(|(_, input)| input.role.is_shared == is_shared) {
+            for (name, input) in
+                inputs.files.iter().filter(|(_, input)| input.role.is_shared == is_shared && input.url().is_none())
+            {
                 if let Source::File(path) = &input.source
                     && input.bytes > PACKED_BYTES_MAX
                 {
@@ -119,6 +125,23 @@ impl Blobs {
     }
 }
 
+/// Copies the inputs that are URLs to the hub, and returns their part of the manifest.
+pub async fn copy_remote(session: &Session, inputs: &Inputs) -> Result<Vec<InputFile>, Failure> {
+    let urls = inputs.files.iter().filter_map(|(name, input)| Some((name, input, input.url()?)));
+    let listed = futures::stream::iter(urls)
+        .map(async |(name, input, url)| url::files(url).await.map(|files| (name, input, files)));
+    let listed: Vec<_> = listed.buffered(remote::TRANSFERS_MAX).try_collect().await?;
+    let (mut places, mut files) = (Vec::new(), Vec::new());
+    for (name, input, found) in listed {
+        for (below, file) in found {
+            places.push((if below.is_empty() { name.clone() } else { format!("{name}/{below}") }, input));
+            files.push(file);
+        }
+    }
+    let blobs = remote::copy_all(session, &files, "remote file").await?;
+    Ok(places.into_iter().zip(blobs).map(|((path, input), blob)| entry(&path, input, blob.digest, blob)).collect())
+}
+
 /// Returns a manifest that can be validated before any file is read. Its files are empty.
 pub fn manifest_without_blobs(inputs: &Inputs) -> Vec<InputFile> {
     let digest = Digest::of(&[]);
@@ -127,7 +150,9 @@ pub fn manifest_without_blobs(inputs: &Inputs) -> Vec<InputFile> {
 
 fn entry(path: &str, input: &Input, digest: Digest, stored: Slice) -> InputFile {
     let kind = match &input.source {
-        Source::File(_) | Source::Memory(_) => EntryKind::File { digest, is_executable: input.is_executable, stored },
+        Source::File(_) | Source::Memory(_) | Source::Url(_) => {
+            EntryKind::File { digest, is_executable: input.is_executable, stored }
+        }
         Source::Folder => EntryKind::Folder,
         Source::Link(target) => EntryKind::Link { target: target.clone() },
     };
@@ -141,23 +166,24 @@ fn read(source: &Source) -> Result<Bytes, Failure> {
     match source {
         Source::File(path) => std::fs::read(path).map(Bytes::from).map_err(|error| failure(path, error)),
         Source::Memory(contents) => Ok(contents.clone()),
-        Source::Folder | Source::Link(_) => Ok(Bytes::new()),
+        Source::Folder | Source::Link(_) | Source::Url(_) => Ok(Bytes::new()),
     }
 }
 
-/// Uploads the blobs that the project does not have yet.
-pub async fn all(session: &Session, Blobs(mut blobs): Blobs) -> Result<(), Failure> {
-    // A few small blobs are sent in the round trip that asking for them would take.
-    if blobs.len() > UPLOADS_MAX || blobs.values().map(|blob| blob.bytes).sum::<u64>() > SMALL_BYTES_MAX {
-        let (digests, mut missing) = (Vec::from_iter(blobs.keys().copied()), BTreeSet::new());
-        for digests in digests.chunks(DIGESTS_MAX) {
-            let request = Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec() });
-            missing.extend(session.client.json::<MissingBlobs>(request).await?.missing);
-        }
-        blobs.retain(|digest, _| missing.contains(&digest.to_string()));
-    }
+/// Returns the blobs that the project does not have yet.
+pub async fn missing(session: &Session, Blobs(mut blobs): Blobs) -> Result<Blobs, Failure> {
+    let missing = session.missing_blobs(&Vec::from_iter(blobs.keys().copied())).await?;
+    blobs.retain(|digest, _| missing.contains(digest));
+    Ok(Blobs(blobs))
+}
 
-    let total: u64 = blobs.values().map(|blob| blob.bytes).sum();
+/// Uploads the blobs that the project does not have yet.
+pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
+    // A few small blobs are sent in the round trip that asking for them would take.
+    if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
+        blobs = missing(session, blobs).await?;
+    }
+    let (total, blobs) = (blobs.bytes(), blobs.0);
     let sent: Vec<Arc<AtomicU64>> = blobs.keys().map(|_| Arc::default()).collect();
     let uploads = blobs.iter().zip(&sent).map(|((digest, blob), sent)| one(session, digest, blob, sent));
     let uploads = futures::stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();

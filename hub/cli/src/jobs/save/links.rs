@@ -69,7 +69,7 @@ impl<'a> Links<'a> {
     }
 
     fn is_safe(&self, link: &str, target: &str) -> bool {
-        let is_unchanged = || self.save.path.join(link).read_link().is_ok_and(|old| old.as_os_str() == target);
+        let is_unchanged = || self.save.local_path().join(link).read_link().is_ok_and(|old| old.as_os_str() == target);
         let is_output = |path: &str| {
             self.identity(path)
                 .is_some_and(|found| self.folders.contains(&found) || self.save.tally().saved.contains(&found))
@@ -91,7 +91,7 @@ impl<'a> Links<'a> {
     }
 
     fn identity(&self, path: &str) -> Option<(u64, u64)> {
-        self.save.path.join(path).metadata().ok().map(|found| (found.dev(), found.ino()))
+        self.save.local_path().join(path).metadata().ok().map(|found| (found.dev(), found.ino()))
     }
 }
 

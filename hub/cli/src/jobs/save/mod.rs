@@ -1,10 +1,11 @@
-//! `--save`: downloads the files of a job, of its tasks or of a sweep into a folder.
+//! `--save`: downloads the files of a job, of its tasks or of a sweep into a folder, or copies them to a bucket.
 
 mod folder;
 mod links;
 pub mod results;
 mod unpack;
 
+use crate::remote::{self, bucket::Bucket};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
@@ -51,6 +52,8 @@ pub enum Existing<'a> {
 pub struct Save {
     folder: Folder,
     path: PathBuf,
+    /// If `path` is a URL: its bucket, and the temporary directory that `folder` is.
+    bucket: Option<(Bucket, tempfile::TempDir)>,
     /// `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
     started: SystemTime,
@@ -70,9 +73,13 @@ struct Tally {
 }
 
 impl Save {
-    /// Creates the folder.
-    pub fn new(path: &Path, existing: Existing<'_>) -> Result<Save, Failure> {
-        let folder = Folder::create(path);
+    /// Creates the folder, or checks the bucket.
+    pub async fn new(path: &Path, existing: Existing<'_>) -> Result<Save, Failure> {
+        let mut bucket = None;
+        if let Some(url) = path.to_str().filter(|path| remote::url::is_url(path)) {
+            bucket.insert((Bucket::open(url)?, remote::private_folder()?)).0.check().await?;
+        }
+        let folder = Folder::create(bucket.as_ref().map_or(path, |(_, temporary)| temporary.path()));
         let folder = folder.map_err(|error| Failure::usage(format!("cannot save to {}: {error}", path.display())))?;
         let declared = match existing {
             Existing::Keep => None,
@@ -82,10 +89,15 @@ impl Save {
             folder,
             path: path.into(),
             declared,
+            bucket,
             started: SystemTime::now(),
             tally: Mutex::default(),
             downloads: tokio::sync::Semaphore::new(DOWNLOADS_MAX),
         })
+    }
+
+    fn local_path(&self) -> &Path {
+        self.bucket.as_ref().map_or(&self.path, |(_, temporary)| temporary.path())
     }
 
     /// Says how much has been saved.
@@ -238,9 +250,29 @@ impl Save {
         self.note(name, written);
     }
 
+    /// Uploads what has been saved to `root`. A bucket has no links, so one to a file becomes a copy.
+    async fn upload(&self, bucket: &Bucket, root: &Path) -> io::Result<()> {
+        let (mut folders, mut files) = (vec![PathBuf::new()], Vec::new());
+        while let Some(folder) = folders.pop() {
+            for entry in std::fs::read_dir(root.join(&folder))? {
+                let entry = entry?;
+                if entry.file_type()?.is_dir() { &mut folders } else { &mut files }
+                    .push(folder.join(entry.file_name()));
+            }
+        }
+        let put = async |path: PathBuf| {
+            let name = path.to_string_lossy();
+            self.note(&name, bucket.put(&name, &root.join(&path), self.declared.is_some()).await);
+        };
+        stream::iter(files).for_each_concurrent(remote::TRANSFERS_MAX, put).await;
+        Ok(())
+    }
+
     /// Fails if any file was not saved.
-    pub fn finish(self, job: &str) -> Result<(), Failure> {
-        if self.tally().saved.len() >= SYNCED_MAX {
+    pub async fn finish(&self, job: &str) -> Result<(), Failure> {
+        if let Some((bucket, temporary)) = &self.bucket {
+            self.note(".", self.upload(bucket, temporary.path()).await);
+        } else if self.tally().saved.len() >= SYNCED_MAX {
             self.note(".", self.folder.sync());
         }
         if self.tally().skipped == 0 {

@@ -50,7 +50,8 @@ async fn save(
     table: Option<(String, Vec<u8>)>,
     jobs: Vec<Outputs>,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let (save, mut documents, mut files) = (Save::new(folder, Existing::Keep)?, Vec::from_iter(table), Vec::new());
+    let (save, mut documents, mut files) =
+        (Save::new(folder, Existing::Keep).await?, Vec::from_iter(table), Vec::new());
     for outputs in jobs {
         documents.push((format!("{}.json", outputs.job), outputs.document));
         files.extend(outputs.files);
@@ -62,7 +63,7 @@ async fn save(
     };
     futures::stream::iter(&files).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
     let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.saved_path));
-    save.finish(id).map(|()| names.map(|name| folder.join(name)).collect())
+    save.finish(id).await.map(|()| names.map(|name| folder.join(name)).collect())
 }
 
 async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {

@@ -8,6 +8,7 @@ mod table;
 
 pub use failures::diagnose;
 pub use log_reader::LogReader;
+pub use rows::Pages;
 pub use table::print as print_rows;
 
 use super::command_output;
@@ -39,7 +40,10 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
 
 /// `forge job result`, which shows whatever there is so far, whichever state the job is in.
 pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Option<&Path>) -> CommandResult {
-    let save = save.map(|folder| Save::new(folder, Existing::Keep)).transpose()?;
+    let save = match save {
+        Some(folder) => Some(Save::new(folder, Existing::Keep).await?),
+        None => None,
+    };
     table::print(session, job, failed_only).await?;
     failures::print(session, job).await?;
     match save {
@@ -57,8 +61,7 @@ async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState) ->
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;
     }
-    output::note(session.global.output, &save.summary());
-    save.finish(&job.id)
+    save.finish(&job.id).await.inspect(|()| output::note(session.global.output, &save.summary()))
 }
 
 fn hint_at_outputs(format: Format, job: &Job) {

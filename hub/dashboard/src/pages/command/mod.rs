@@ -101,7 +101,7 @@ impl<'j> Command<'j> {
                 div #progress class="progress" {
                     (stats.stats())
                     (lane(&stretches))
-                    @if reused > 0 { p class="muted small" { (grouped(reused)) " of the results were kept from the job that this one retries." } }
+                    @if reused > 0 { p class="muted small" { (grouped(reused)) " of the results were kept from an earlier job." } }
                 }
             }
         }
@@ -157,7 +157,7 @@ impl<'j> Command<'j> {
         let options = json!(spec.options);
         let add_option = |rows: Properties, field: &Field| {
             let value = Some(&options[field.name]).filter(|value| !value.is_null());
-            rows.add_if_some(field.name, value.map(|value| readable::field(field, value)))
+            rows.add_if_some(field.name, value.map(|value| readable::field(field, value.get("name").unwrap_or(value))))
         };
         TaskOptions::fields()
             .iter()

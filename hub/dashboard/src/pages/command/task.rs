@@ -83,7 +83,12 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
         .add_if_some("Duration", task.duration_ms.map(span))
         .add_if_some("CPU time", task.cpu_ms.map(span))
         .add_if_some("Peak memory", task.peak_memory_bytes.map(memory))
-        .add_if_some("Agent", task.agent.as_ref().map(|agent| id_link(session, agent)))
+        .add_if_some(
+            "Agent",
+            task.agent
+                .as_ref()
+                .map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(session, agent)) }),
+        )
         .add_if_some(
             "Attempt",
             task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),

@@ -6,7 +6,7 @@ use crate::ingress::response::{self, ApiError, ApiResult, mark_replayed};
 use crate::ingress::routes::dependencies;
 use crate::ingress::routes::plan::{check_inputs, with_adapter};
 use crate::ingress::view::View;
-use crate::planner::provided_files;
+use crate::planner::plan_tasks;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -68,10 +68,14 @@ async fn plan(request: &ApiRequest, job: JobId, submission: Submission) -> Resul
             .map(|manifest| adapter.listed_inputs(&manifest, blobs))
             .transpose()
             .map_err(invalid)?;
-        let files = provided_files(&hub, &fact.after, blobs)
-            .map_err(|_| invalid(Fault::new("job-unreadable", "the files of the job's dependencies cannot be read")))?;
         let tasks = adapter.tasks().expect("only jobs with tasks are open");
-        Ok((listed.unwrap_or_default(), tasks.plan_with_files(&fact.spec, &files, blobs).map_err(invalid)?))
+        let plan = plan_tasks(&hub, tasks, fact, blobs).map_err(|failure| {
+            invalid(match failure {
+                EffectFailure::Reported(reported) => Fault::new("bad-input", reported.text),
+                _ => Fault::new("job-unreadable", "the files of the job's dependencies cannot be read"),
+            })
+        })?;
+        Ok((listed.unwrap_or_default(), plan))
     })
     .await?;
     let fact = submission.fact;

@@ -30,6 +30,7 @@ pub struct TaskTable {
     pub is_final: bool,
     /// `None` until the job has been planned.
     tasks: Option<TaskList>,
+    agents: forge_projections::agents::Agents,
     /// The latest attempt of each task that is assigned.
     leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
 }
@@ -71,6 +72,7 @@ impl TaskTable {
                 is_final: job.ended.is_some(),
                 tasks: forge_adapters::tasks_of(job),
 
+                agents: world.agents.clone(),
                 leases: leases.collect(),
             })
         })
@@ -280,6 +282,8 @@ impl<'a> Rows<'a> {
         let state = self.state(entry);
         let phase =
             self.table.leases.get(&entry.task).filter(|_| state == TaskState::Running).map(|(.., phase)| *phase);
-        Ok(Task { state, phase, agent, attempt, ..task })
+        let host =
+            self.attempt(entry).and_then(|(agent, _)| Some(self.table.agents.get(agent)?.capabilities.host.clone()));
+        Ok(Task { state, phase, agent, host: host.filter(|host| !host.is_empty()), attempt, ..task })
     }
 }

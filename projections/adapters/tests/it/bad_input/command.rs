@@ -20,8 +20,8 @@ pub fn add(cases: &mut Cases) {
             ("/env", json!({"A": "{n.base}"}), "/A", "unknown-placeholder"),
             ("/env", json!({"FORGE_TASK": "7"}), "/FORGE_TASK", "out-of-range"),
             ("/time_limit", json!("31d"), "", "out-of-range"),
-            ("/file_parameters", json!(["m"]), "/0", "unknown-parameter"),
-            ("/file_parameters", json!(["n"]), "/0", "input-missing"),
+            ("/task_inputs", json!(["{m}"]), "/0", "unknown-placeholder"),
+            ("/task_inputs", json!(["{n}"]), "/0", "input-missing"),
         ],
     );
     of.fields(

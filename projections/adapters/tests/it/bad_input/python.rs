@@ -8,7 +8,7 @@ pub fn add(cases: &mut Cases) {
         let index: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         cases.keep(&[&index[..], pickles].concat())
     };
-    let good = json!({"python": "3.12", "function": {"base64": "Ti4="}, "items": items(cases, &[2, 0, 2, 4], b"N.N.")});
+    let good = json!({"python": "3.12", "env": {"MODE": "fast"}, "function": {"base64": "Ti4="}, "items": items(cases, &[2, 0, 2, 4], b"N.N.")});
     let bad_items = [
         (cases.keep(b"N."), "bad-items"),
         (items(cases, &[0, 0], b""), "bad-items"),
@@ -34,6 +34,11 @@ pub fn add(cases: &mut Cases) {
             ("/function", json!({"base64": "AAAA".repeat(2731)}), "/base64", "out-of-range"),
             ("/batch_size", json!(1001), "", "out-of-range"),
             ("/modules", outside, "", "unsafe-path"),
+            ("/argument_jobs", json!(["j5", "j5"]), "", "out-of-range"),
+            ("/outputs", json!(["../a"]), "", "unsafe-path"),
+            ("/outputs", json!(["{item}.png"]), "/0", "unknown-placeholder"),
+            ("/argument_jobs", json!(["last"]), "/0", "out-of-range"),
+            ("/secrets", json!(["MODE"]), "", "out-of-range"),
         ],
     );
     let smuggled =

@@ -1,7 +1,7 @@
 //! Tests with shell scripts in place of Python and uv. hub/python/tests/test_packages.py uses the real ones.
 
 use super::*;
-use crate::runner::{Isolation, readable};
+use crate::runner::{Isolation, Sandbox, readable};
 use forge_kernels::host::Bare;
 use forge_projections::adapter::{Blobs, NoBlobs};
 use std::fs;
@@ -54,8 +54,8 @@ impl Agent {
         script(&uv, UV);
         let pythons = Python::probe_all(&[python(folder.path(), "python", "cpython", 11)]).expect("an interpreter");
         let config = TaskConfig { data, cores: 1, cache_bytes: 1 << 20, ..TaskConfig::default() };
-        let builder = Mutex::new(Builder::new(&config, sandbox(isolation), Some(uv)));
-        Agent { interpreters: Interpreters { pythons, cache: Mutex::default(), builder }, folder }
+        let environments = Arc::new(Environments::new(&config, sandbox(isolation)));
+        Agent { interpreters: Interpreters { pythons, uv: Some(uv), environments }, folder }
     }
 
     fn get(&self, package: &str) -> Result<Arc<Interpreter>, Stop> {
@@ -74,7 +74,7 @@ fn sandbox(isolation: Isolation) -> Sandbox {
 }
 
 fn prefix(interpreter: &Interpreter) -> PathBuf {
-    interpreter.directory.as_ref().expect("an environment").prefix().to_owned()
+    interpreter._environment.as_ref().expect("an environment").prefix().to_owned()
 }
 
 #[test]

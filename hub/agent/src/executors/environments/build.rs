@@ -1,0 +1,264 @@
+//! The sandbox in which an environment is built, within the reservation of the task that needs it.
+
+use crate::executors::TaskConfig;
+use crate::machine::disk;
+use crate::runner::readable::{self, Shared};
+use crate::runner::{
+    Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SharedInputs, Workspace, staging,
+    tree,
+};
+use forge_adapters::command::software::ENVIRONMENT_FAILED;
+use forge_adapters::command::{InputFile, TreeEntry};
+use forge_event::Digest;
+use forge_kernels::host::{Host, Stop};
+use rustix::fs::{CWD, renameat};
+use rustix::process::geteuid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirEntry, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, chown, lchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Timeout for each step of a build.
+const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
+/// What a build may use even for a task that has reserved less.
+const MEMORY_BYTES_MIN: u64 = 256 << 20;
+/// How much of the end of a step's output is kept.
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
+
+/// An environment on disk. It is deleted on drop.
+#[derive(Debug)]
+pub struct Installed {
+    prefix: Shared,
+    /// Contains the prefix, and keeps the machine's other users out.
+    parent: TempDir,
+    pub bytes: u64,
+    /// Whether it is the root directory of its tasks.
+    pub is_image: bool,
+    /// An image's `ENV`, or what activating a conda environment sets.
+    pub variables: BTreeMap<String, String>,
+}
+
+impl Installed {
+    /// Returns its absolute path.
+    pub fn prefix(&self) -> &Path {
+        self.prefix.path()
+    }
+}
+
+impl Drop for Installed {
+    fn drop(&mut self) {
+        // A package may have made its folders read-only.
+        let _ = tree::remove(CWD, self.prefix());
+    }
+}
+
+/// The settings for the builds of one agent.
+#[derive(Debug)]
+pub struct Builder {
+    sandbox: Sandbox,
+    pub data: PathBuf,
+    /// The limit for all environments together, and also for uv's cache.
+    pub bytes_max: u64,
+}
+
+impl Builder {
+    pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Builder {
+        Builder {
+            sandbox,
+            data: std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone()),
+            bytes_max: if config.cache_bytes == 0 { u64::MAX } else { config.cache_bytes },
+        }
+    }
+
+    /// Whether tasks run as `nobody` without a root of their own, and so cannot pass through the data directory.
+    fn is_public(&self) -> bool {
+        geteuid().is_root() && !self.sandbox.isolation().has_namespaces()
+    }
+
+    /// Creates the empty folder of an environment.
+    pub fn create(&self) -> io::Result<Installed> {
+        let folder = if self.is_public() { std::env::temp_dir() } else { self.data.join(disk::SCRATCH_FOLDER) };
+        fs::create_dir_all(&folder)?;
+        let parent = tempfile::Builder::new()
+            .prefix("software-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(folder.canonicalize()?)?;
+        let prefix = parent.path().join("env");
+        fs::create_dir(&prefix)?;
+        fs::set_permissions(&prefix, Permissions::from_mode(0o755))?;
+        if geteuid().is_root() {
+            chown(&prefix, Some(NOBODY), Some(NOBODY))?;
+        }
+        if self.is_public() {
+            chown(parent.path(), None, Some(NOBODY))?;
+            fs::set_permissions(parent.path(), Permissions::from_mode(0o710))?;
+        }
+        Ok(Installed { prefix: readable::share(prefix), parent, bytes: 0, is_image: false, variables: BTreeMap::new() })
+    }
+
+    /// Starts a sandbox that has these blobs as files in its working directory.
+    pub fn start(
+        &self,
+        access: Access,
+        archives: impl IntoIterator<Item = (String, Digest)>,
+        host: &mut dyn Host,
+    ) -> Result<Build<'_>, Stop> {
+        let mut limits = Limits::new(host.resources(), STEP_TIME_MAX);
+        limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
+        limits.scratch_bytes = Some(self.bytes_max);
+        let archives = Vec::from_iter(archives);
+        // This learns all sizes together, rather than with a round trip for each.
+        let starts = Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
+        staging::fetch(&starts, host)?;
+        let file = |(path, digest)| Ok(TreeEntry::of_blob(path, digest, host.blobs().bytes(&digest)?).into());
+        let (files, space) = (
+            archives.into_iter().map(file).collect::<Result<Vec<InputFile>, Stop>>()?,
+            InputSpace::new(self.bytes_max),
+        );
+        space.check(files.iter()).map_err(|_| failed(&self.too_large()))?;
+        staging::fetch(files.iter().map(|file| &file.entry), host)?;
+        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: false };
+        let (folder, access) = (self.data.join(disk::SCRATCH_FOLDER), Access { is_installer: true, ..access });
+        let workspace = Workspace::new(&self.sandbox, &folder, &space, limits, access, inputs, host)?;
+        let [_, home, tmp] = workspace.directories();
+        let mut variables = vec![("HOME".into(), home), ("TMPDIR".into(), tmp)];
+        variables.extend(std::env::var("PATH").map(|path| ("PATH".into(), path)));
+        Ok(Build { builder: self, workspace, limits, variables })
+    }
+
+    /// Makes all files executable if the sandbox has ignored `chmod`. None of the build's programs may be running.
+    pub fn make_executable(&self, installed: &Installed) -> Result<(), Stop> {
+        if self.sandbox.isolation().has_namespaces() {
+            return Ok(());
+        }
+        let mut files = walk(installed.prefix()).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
+        files.try_for_each(|file| fs::set_permissions(file.path(), Permissions::from_mode(0o755))).map_err(unwritable)
+    }
+
+    fn too_large(&self) -> String {
+        format!(
+            "it exceeds the agent's limit of {} MiB, which is a quarter of its disk space, or has too many files or an unreadable folder",
+            self.bytes_max >> 20
+        )
+    }
+}
+
+/// The sandbox of one build.
+pub struct Build<'a> {
+    builder: &'a Builder,
+    pub workspace: Workspace,
+    limits: Limits,
+    pub variables: Vec<(String, String)>,
+}
+
+impl Build<'_> {
+    /// Ends the build, and readies its environment for tasks.
+    pub fn finish(self, mut installed: Installed) -> Result<Installed, Stop> {
+        let Build { builder, workspace, .. } = self;
+        drop(workspace);
+        installed.bytes = tree_bytes(installed.prefix());
+        if installed.bytes >= builder.bytes_max {
+            return Err(failed(&builder.too_large()));
+        }
+        builder.make_executable(&installed)?;
+        if builder.is_public() {
+            // No read-only mount protects the files from their owner.
+            walk(installed.parent.path())
+                .try_for_each(|entry| lchown(entry.path(), Some(0), Some(0)))
+                .map_err(unwritable)?;
+        }
+        Ok(installed)
+    }
+
+    pub fn program(&self, argv: &[&str]) -> Action {
+        Action::Exec(ProcessSpec {
+            name: argv[0].into(),
+            path: argv[0].into(),
+            arguments: argv[1..].iter().map(|argument| (*argument).into()).collect(),
+            environment: self.variables.clone(),
+            readable: Vec::new(),
+            stdout: None,
+        })
+    }
+
+    /// Returns how an action has ended, and the end of its output.
+    pub fn run(&mut self, action: Action, host: &mut dyn Host) -> Result<(End, String), Stop> {
+        let mut output = Output { host, tail: Vec::new() };
+        let end = self.workspace.run(action, &mut output)?.end;
+        Ok((end, String::from_utf8_lossy(&output.tail).trim().into()))
+    }
+
+    /// Runs an action that has to succeed.
+    pub fn step(&mut self, name: &str, action: Action, host: &mut dyn Host) -> Result<(), Stop> {
+        let ((end, output), memory) = (self.run(action, host)?, self.limits.memory_bytes.unwrap_or(0) >> 20);
+        Err(failed(&match end {
+            End::Exited(0) => return Ok(()),
+            End::NotExecuted(errno) => {
+                return Err(Stop::failed(
+                    "installer-not-started",
+                    format!("cannot run `{name}` in the sandbox: {}", io::Error::from_raw_os_error(errno)),
+                ));
+            }
+            End::Signalled(signal) => return Err(crate::runner::killed(name, signal)),
+            End::MemoryExceeded => format!("`{name}` exceeded the task's memory of {memory} MiB"),
+            End::ScratchExceeded => self.builder.too_large(),
+            End::TimeExceeded => format!("`{name}` did not finish within {} s", STEP_TIME_MAX.as_secs()),
+            _ if disk::is_full(&self.builder.data) => {
+                return Err(disk::full_fault("cannot build an environment").into());
+            }
+            End::Exited(code) => format!("`{name}` failed with exit code {code}: {output}"),
+        }))
+    }
+
+    /// Takes a folder out of the sandbox, unless a package has replaced it with a link.
+    pub fn move_out(&self, name: &str, target: &Path) -> io::Result<()> {
+        tree::open_folder(self.workspace.work(), name)?;
+        Ok(renameat(self.workspace.work(), name, CWD, target)?)
+    }
+}
+
+struct Output<'a> {
+    host: &'a mut dyn Host,
+    tail: Vec<u8>,
+}
+
+impl Observer for Output<'_> {
+    fn tick(&mut self) -> Result<(), Stop> {
+        self.host.progress(0, 1)
+    }
+
+    fn output(&mut self, _: usize, bytes: &[u8]) -> Result<(), Stop> {
+        self.tail.extend(bytes);
+        self.tail.drain(..self.tail.len().saturating_sub(OUTPUT_BYTES_MAX));
+        Ok(())
+    }
+}
+
+/// Lists everything beneath a directory, without following links.
+fn walk(root: &Path) -> impl Iterator<Item = DirEntry> {
+    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut pending = Vec::from_iter(list(root));
+    std::iter::from_fn(move || {
+        let entry = pending.pop()?;
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            pending.extend(list(&entry.path()));
+        }
+        Some(entry)
+    })
+}
+
+/// Returns `u64::MAX` if some of it cannot be measured.
+pub fn tree_bytes(root: &Path) -> u64 {
+    crate::runner::disk_bytes(&[root], &BTreeSet::new())
+}
+
+pub fn failed(reason: &str) -> Stop {
+    Stop::failed(ENVIRONMENT_FAILED, format!("cannot install the job's software: {reason}"))
+}
+
+pub fn unwritable(error: io::Error) -> Stop {
+    disk::fault("scratch-unwritable", "the directory of an environment", &error).into()
+}

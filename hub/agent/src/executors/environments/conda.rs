@@ -1,0 +1,76 @@
+//! Installs conda packages with micromamba.
+//!
+//! Their link and activation scripts run too, so a build may do no more than the job's tasks, except to write its prefix.
+//! Packages record that path, which is therefore final from the start.
+
+use super::build::{Builder, Installed, failed, unwritable};
+use crate::runner::{Access, Mount, readable, tree};
+use forge_adapters::command::check_path;
+use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software, package_urls};
+use forge_kernels::host::{Host, Stop};
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+
+const ACTIVATE: &str = include_str!("activate.sh");
+const VARIABLES_BYTES_MAX: u64 = 1 << 20;
+
+pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mut dyn Host) -> Result<Installed, Stop> {
+    tracing::info!(packages = conda.name, "building a conda environment");
+    let micromamba = super::micromamba()
+        .ok_or_else(|| Stop::failed("micromamba-not-found", "this agent does not have micromamba"))?;
+    let list = host.blobs().whole(&conda.config, CONFIG_BYTES_MAX)?;
+    let packages: Option<Vec<_>> = package_urls(&String::from_utf8_lossy(&list)).map(package).collect();
+    let packages = packages.filter(|packages| packages.len() == conda.archives.len());
+    let packages =
+        packages.ok_or_else(|| failed("the list of conda packages does not have one URL for each archive"))?;
+
+    let mut installed = builder.create().map_err(unwritable)?;
+    let prefix = installed.prefix().to_string_lossy().into_owned();
+    let readable = [readable::for_commands(), vec![micromamba.clone()]].concat();
+    let access =
+        Access { readable, has_network, mounts: vec![Mount::in_place(prefix.clone(), true)], ..Access::default() };
+    let mut build = builder.start(
+        access,
+        packages.iter().map(|(path, _)| path.clone()).zip(conda.archives.iter().copied()),
+        host,
+    )?;
+    let [work, home, _] = build.workspace.directories();
+    let lines: String = packages.iter().map(|(path, checksum)| format!("file://{work}/{path}{checksum}\n")).collect();
+    build.workspace.add_setting("list.txt", &format!("@EXPLICIT\n{lines}")).map_err(unwritable)?;
+    build.variables.push(("MAMBA_EXTRACT_THREADS".into(), host.resources().cores.max(1).to_string()));
+    build.variables.push(("MAMBA_SKIP_RUN_LINK_SCRIPTS".into(), "true".into()));
+    let create = [&*micromamba.to_string_lossy(), "create", "--no-rc", "--no-pyc", "--offline", "--yes", "--quiet"];
+    let places =
+        ["--root-prefix", &format!("{work}/cache"), "--prefix", &prefix, "--file", &format!("{home}/list.txt")];
+    build.step("micromamba create", build.program(&[&create[..], &places].concat()), host)?;
+    // Another runner would create its mount points in folders that a package may have changed.
+    if !build.workspace.has_runner() {
+        return Err(failed("micromamba left processes or shared memory behind"));
+    }
+    builder.make_executable(&installed)?;
+    let activate = Vec::from_iter(
+        ["bash", "-c", ACTIVATE, "bash", &prefix].into_iter().chain(packages.iter().map(|(path, _)| &**path)),
+    );
+    build.step("activate", build.program(&activate), host)?;
+
+    let read = |name| -> io::Result<BTreeSet<(String, String)>> {
+        let text = io::read_to_string(tree::open_file(build.workspace.work(), name)?.take(VARIABLES_BYTES_MAX))?;
+        Ok(text
+            .split('\0')
+            .filter_map(|variable| variable.split_once('='))
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect())
+    };
+    let activated = read("after").and_then(|after| Ok(&after - &read("before")?)).ok().filter(|set| !set.is_empty());
+    installed.variables.extend(activated.ok_or_else(|| failed("the environment's activation scripts did not finish"))?);
+    build.finish(installed)
+}
+
+/// Returns the path of a package in the build's working directory, and the fragment of its URL.
+fn package(url: &str) -> Option<(String, String)> {
+    let (url, checksum) = url.split_at(url.find('#').unwrap_or(url.len()));
+    let mut names = url.rsplit('/');
+    let (file, platform) = (names.next()?.replace("%21", "!").replace("%2B", "+"), names.next()?);
+    let path = format!("packages/{platform}/{file}");
+    check_path(&path).ok().map(|()| (path, checksum.into()))
+}

@@ -1,0 +1,50 @@
+//! Unpacks a container image. Of its configuration only `ENV` applies, as with `apptainer exec`.
+
+use super::build::{Builder, Installed, failed, unwritable};
+use crate::runner::{Access, Action, layers};
+use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software};
+use forge_kernels::host::{Host, Stop};
+use serde::Deserialize;
+
+/// Docker's default.
+const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The sandbox has these folders too, so each of their entries takes a mount of its own.
+const MERGED_FOLDERS: [&str; 4] = ["/", "/dev", "/etc", "/task"];
+const MERGED_ENTRIES_MAX: usize = 2048;
+
+/// Source: `config.md` of the OCI Image Format Specification.
+#[derive(Deserialize)]
+struct Configuration {
+    config: Option<Execution>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Execution {
+    env: Option<Vec<String>>,
+}
+
+pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Result<Installed, Stop> {
+    tracing::info!(image = image.name, "unpacking an image");
+    let configuration: Configuration = serde_json::from_slice(&host.blobs().whole(&image.config, CONFIG_BYTES_MAX)?)
+        .map_err(|error| failed(&format!("invalid image configuration: {error}")))?;
+    let archives = image.archives.iter().enumerate().map(|(at, digest)| (layers::path(at), *digest));
+    let mut build = builder.start(Access::default(), archives, host)?;
+    build.step("unpack", Action::Unpack { layer_count: image.archives.len() }, host)?;
+
+    let mut installed = builder.create().map_err(unwritable)?;
+    build.move_out(layers::ROOT, installed.prefix()).map_err(unwritable)?;
+    let merged = MERGED_FOLDERS.iter().flat_map(|name| layers::resolve(installed.prefix(), name.as_ref())?.read_dir());
+    if merged.flatten().nth(MERGED_ENTRIES_MAX).is_some() {
+        return Err(failed(&format!(
+            "the image has more than {MERGED_ENTRIES_MAX} entries in {}",
+            MERGED_FOLDERS.join(", ")
+        )));
+    }
+    let variables = configuration.config.and_then(|config| config.env).unwrap_or_default();
+    let variables =
+        [("PATH", SEARCH_PATH)].into_iter().chain(variables.iter().filter_map(|variable| variable.split_once('=')));
+    installed.variables.extend(variables.map(|(name, value)| (name.into(), value.into())));
+    installed.is_image = true;
+    build.finish(installed)
+}

@@ -1,0 +1,63 @@
+//! The files that calls write: their outputs, and the others, which are lost with the worker.
+//!
+//! Unlike a command, a worker is still alive when its files are collected. So they are copied, and it is the worker that
+//! deletes them, within its sandbox.
+
+use crate::attempt::{Contents, KeptFolder, OutputFile};
+use crate::executors::command::outputs::{self, Found};
+use crate::machine::disk;
+use crate::runner::{Workspace, tree};
+use forge_adapters::command::{Outcome, Pattern};
+use forge_kernels::host::{Host, Stop};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use tempfile::TempDir;
+
+/// The path, the size and the modification time of each file that is not an input.
+pub type Listing = BTreeSet<(String, u64, Option<i64>)>;
+
+/// Lists what has been written. That serves only a warning, so a folder that cannot be read counts as empty.
+pub fn list(workspace: &Workspace) -> Listing {
+    let (found, _) = outputs::collect(workspace, &[Pattern::new("**")], &[]).unwrap_or_default();
+    let files = found.into_iter().filter(|found| found.source.is_some() && !found.entry.path.ends_with(".pyc"));
+    files.map(|Found { entry, .. }| (entry.path.clone(), entry.bytes(), entry.mtime_ns)).collect()
+}
+
+impl KeptFolder for TempDir {
+    fn open(&self, path: &str) -> io::Result<File> {
+        File::open(self.path().join(path))
+    }
+}
+
+/// Copies outputs into `scratch`. Returns the call's outcome instead if one has gone or shrunk since it was found.
+///
+/// # Errors
+/// Fails if the shard is cancelled or the agent's disk fails.
+pub fn copy(
+    found: Vec<Found>,
+    workspace: &Workspace,
+    scratch: &Path,
+    host: &mut dyn Host,
+) -> Result<Result<Vec<OutputFile>, Outcome>, Stop> {
+    let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the call's output files", &error);
+    let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;
+    let (folder, mut files) = (Arc::new(folder), Vec::new());
+    for Found { entry, source } in found {
+        let (path, bytes) = (files.len().to_string(), entry.bytes());
+        let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;
+        let original = source.and_then(|source| tree::open_file(workspace.work(), &source).ok());
+        for part in disk::split(0..bytes) {
+            host.progress(0, 1)?;
+            let copied =
+                original.as_ref().map(|original| io::copy(&mut original.take(part.end - part.start), &mut copy));
+            if copied.transpose().map_err(unwritable)? != Some(part.end - part.start) {
+                return Ok(Err(Outcome::UnsafeOutput(entry.path)));
+            }
+        }
+        files.push(OutputFile { entry, contents: Contents::Closed { folder: folder.clone(), path, bytes } });
+    }
+    Ok(Ok(files))
+}

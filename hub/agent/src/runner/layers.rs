@@ -1,0 +1,228 @@
+//! Applies the layers of a container image to a folder. It runs in the confined process.
+//!
+//! Tasks have a single user, so ownership is dropped, everything becomes readable, and devices are left out.
+//!
+//! Source: `layer.md` of the OCI Image Format Specification.
+
+use super::tree;
+use rustix::fs::CWD;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+use tar::EntryType;
+
+/// The folder in the working directory that receives the image.
+pub const ROOT: &str = "image";
+/// Starts the name of an entry that deletes one from the layers below.
+const WHITEOUT: &[u8] = b".wh.";
+/// Follows that in an entry that deletes all of its siblings there.
+const OPAQUE: &[u8] = b".wh..opq";
+/// As in Linux.
+const LINKS_MAX: usize = 40;
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Returns where a layer has to be in the working directory.
+pub fn path(layer: usize) -> String {
+    format!("layers/{layer}")
+}
+
+/// Returns an exit code.
+pub(super) fn main(layer_count: usize) -> i32 {
+    let unpack = |layer| {
+        let applied =
+            File::open(path(layer)).and_then(|file| apply(BufReader::with_capacity(BUFFER_BYTES, file), ROOT.as_ref()));
+        applied.map_err(|error| eprintln!("layer {}: {error}", layer + 1))
+    };
+    (0..layer_count).try_for_each(unpack).is_err().into()
+}
+
+/// Returns where a path leads for a process whose root directory is `root`. The result has no links below that.
+pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
+    let (mut inside, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
+    while let Some(first) = rest.components().next() {
+        let mut next = PathBuf::new();
+        match first {
+            Component::RootDir => inside.clear(),
+            Component::ParentDir => _ = inside.pop(),
+            Component::Normal(name) => match fs::read_link(root.join(&inside).join(name)) {
+                Ok(_) if links == LINKS_MAX => return Err(rustix::io::Errno::LOOP.into()),
+                Ok(target) => (next, links) = (target, links + 1),
+                Err(error) if error.kind() == io::ErrorKind::InvalidFilename => return Err(error),
+                Err(_) => inside.push(name),
+            },
+            _ => {}
+        }
+        next.extend(rest.components().skip(1));
+        rest = next;
+    }
+    Ok(root.join(inside))
+}
+
+/// Like [`resolve`], but does not follow the last component. Returns `None` if that is not a name.
+fn locate<'p>(root: &Path, path: &'p Path) -> io::Result<Option<(PathBuf, &'p OsStr)>> {
+    path.parent().zip(path.file_name()).map(|(folder, name)| Ok((resolve(root, folder)?, name))).transpose()
+}
+
+fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {
+    let tar: Box<dyn Read> = match layer.fill_buf()? {
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(layer)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(Zstandard { source: layer, frame: FrameDecoder::new() }),
+        _ => Box::new(layer),
+    };
+    fs::create_dir_all(root)?;
+    // Whiteouts spare what their own layer has added, in whichever order they come.
+    let mut added = BTreeSet::new();
+    for entry in tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, tar)).entries()? {
+        let mut entry = entry?;
+        let path = entry.path()?.into_owned();
+        let mut add = || {
+            let Some((folder, name)) = locate(root, &path)? else { return Ok(()) };
+            fs::create_dir_all(&folder)?;
+            match name.as_bytes().strip_prefix(WHITEOUT) {
+                Some(OPAQUE) => clear(&folder, &added),
+                Some(b"" | b"." | b"..") => Err(io::Error::other("invalid whiteout")),
+                Some(name) => white_out(&folder.join(OsStr::from_bytes(name)), &added),
+                None => create(&mut entry, &folder.join(name), root).map(|()| _ = added.insert(folder.join(name))),
+            }
+        };
+        add().map_err(|error| io::Error::other(format!("{:.200}: {error}", path.to_string_lossy())))?;
+    }
+    Ok(())
+}
+
+fn clear(folder: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
+    fs::read_dir(folder)?.try_for_each(|entry| white_out(&entry?.path(), added))
+}
+
+fn white_out(path: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
+    match added.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path)) {
+        true if is_folder(path) => clear(path, added),
+        true => Ok(()),
+        false => tree::remove(CWD, path),
+    }
+}
+
+fn is_folder(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+}
+
+fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io::Result<()> {
+    let (kind, target) = (entry.header().entry_type(), entry.link_name()?.unwrap_or_default().into_owned());
+    if kind.is_dir() && is_folder(path) {
+        return Ok(());
+    }
+    tree::remove(CWD, path)?;
+    match kind {
+        EntryType::Directory => fs::create_dir(path),
+        EntryType::Symlink => symlink(target, path),
+        EntryType::Link => {
+            fs::hard_link(locate(root, &target)?.map(|(folder, name)| folder.join(name)).unwrap_or_default(), path)
+        }
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            let mode = if entry.header().mode()? & 0o111 == 0 { 0o644 } else { 0o755 };
+            let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+            if io::copy(entry, &mut file)? < entry.size() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            // Python's bytecode is valid only for a source with this time.
+            file.set_modified(
+                UNIX_EPOCH + Duration::from_secs(entry.header().mtime().unwrap_or(0).min(u32::MAX.into())),
+            )
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Decodes all frames of a stream. Podman's `zstd:chunked` has one for each file, and the library's reader ends after the first.
+struct Zstandard<R> {
+    source: R,
+    frame: FrameDecoder,
+}
+
+impl<R: BufRead> Read for Zstandard<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Zstandard { source, frame } = self;
+        while frame.can_collect() == 0 {
+            let step = match frame.is_finished() {
+                true if source.fill_buf()?.is_empty() => return Ok(0),
+                true => frame.reset(&mut *source),
+                false => frame.decode_blocks(&mut *source, BlockDecodingStrategy::UptoBlocks(1)).map(drop),
+            };
+            match step {
+                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
+                    io::copy(&mut source.take(length.into()), &mut io::sink())?;
+                }
+                step => step.map_err(io::Error::other)?,
+            }
+        }
+        frame.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+
+    /// Each word is a file, a symbolic link `PATH>TARGET`, or a hard link `PATH=TARGET`.
+    fn layer(entries: &str) -> Vec<u8> {
+        let header = |entry: &str| {
+            let ((path, target), mut header) =
+                (entry.split_once(['>', '=']).unwrap_or((entry, "")), tar::Header::new_old());
+            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+            header.set_link_name_literal(target).expect("a short name");
+            header.set_entry_type(match entry.as_bytes().get(path.len()) {
+                Some(b'>') => EntryType::Symlink,
+                Some(_) => EntryType::Link,
+                None => EntryType::Regular,
+            });
+            header.set_mode(0o4700);
+            header.set_size(0);
+            header.set_cksum();
+            *header.as_bytes()
+        };
+        entries.split(' ').flat_map(header).collect()
+    }
+
+    fn files(folder: &Path) -> String {
+        let listed = std::process::Command::new("find")
+            .arg(folder)
+            .args(["-type", "f", "-printf", "%P\n"])
+            .output()
+            .expect("run find");
+        Vec::from_iter(BTreeSet::from_iter(String::from_utf8_lossy(&listed.stdout).lines())).join(" ")
+    }
+
+    #[test]
+    fn whiteouts_delete_only_from_lower_layers() {
+        let root = tempfile::tempdir().expect("a directory");
+        apply(&layer("a/old a/b/old gone/x usr/lib/c lib>/usr/lib was/folder")[..], root.path())
+            .expect("a valid layer");
+        let upper = layer("a/b/new a/.wh..wh..opq .wh.gone lib/d lib/e=lib/c lib/.wh.c was");
+        let frames =
+            Vec::from_iter(upper.chunks(700).flat_map(|part| compress_to_vec(part, CompressionLevel::Fastest)));
+        apply(&frames[..], root.path()).expect("a valid layer");
+        assert_eq!(files(root.path()), "a/b/new usr/lib/d usr/lib/e was");
+    }
+
+    #[test]
+    fn nothing_outside_the_root_is_touched_even_without_a_sandbox() {
+        let base = tempfile::tempdir().expect("a directory");
+        let (root, outside) = (base.path().join("root"), base.path().join("outside"));
+        apply(&layer("secret")[..], &outside).expect("a valid layer");
+        let unpack = |entries: &str| apply(&layer(&entries.replace('@', &outside.to_string_lossy()))[..], &root);
+        unpack("../outside/a @/b up>../outside up/c abs>@ abs/d file>@/e file up/.wh.secret abs/.wh..wh..opq")
+            .expect("these stay inside");
+        for entries in ["stolen=../outside/secret", "stolen=abs/secret", ".wh...", "loop>loop loop/x"] {
+            assert!(unpack(entries).is_err(), "{entries}");
+        }
+        assert_eq!(files(&outside), "secret");
+    }
+}

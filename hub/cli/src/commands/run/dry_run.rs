@@ -1,0 +1,96 @@
+//! `forge run --dry-run`: the first commands of a job, and what it would upload.
+
+use super::request::Prepared;
+use super::{RunOptions, upload};
+use crate::session::Session;
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, column, join, shell_word};
+use forge_api::readable::{bytes, counted, grouped};
+use serde::Serialize;
+
+/// Number of commands, and of files, that are shown.
+const SHOWN_MAX: usize = 5;
+
+#[derive(Serialize)]
+struct Preview {
+    tasks: u64,
+    /// Those of the first tasks.
+    commands: Vec<Vec<String>>,
+    /// The largest first.
+    inputs: Vec<Input>,
+    /// The size of what the hub does not have yet, including tables and the manifest.
+    upload_bytes: u64,
+    /// The inputs that are URLs, the image and the conda packages. They are neither looked up nor counted.
+    remote: Vec<String>,
+    /// The jobs that it depends on.
+    after: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Input {
+    path: String,
+    bytes: u64,
+    shared: bool,
+}
+
+const DETAILS: &[Column<Preview>] = &[
+    column("tasks", |job| grouped(job.tasks)),
+    column("commands", |job| {
+        first(job.commands.iter().map(|argv| join(argv, " ", |word| shell_word(word).into())), job.tasks)
+    }),
+    column("inputs", |job| {
+        let line = |input: &Input| {
+            format!("{} ({}{})", input.path, bytes(input.bytes), if input.shared { ", for every task" } else { "" })
+        };
+        first(job.inputs.iter().map(line), job.inputs.len() as u64)
+    }),
+    column("input size", |job| {
+        format!(
+            "{} in {}",
+            bytes(job.inputs.iter().map(|input| input.bytes).sum()),
+            counted(job.inputs.len() as u64, "local file")
+        )
+    }),
+    column("to download", |job| first(job.remote.iter().cloned(), job.remote.len() as u64)),
+    column("after", |job| job.after.join(", ")),
+    column("to upload", |job| format!("{}, including tables and the list of files", bytes(job.upload_bytes))),
+];
+
+fn first(lines: impl Iterator<Item = String>, count: u64) -> String {
+    let more = count.saturating_sub(SHOWN_MAX as u64);
+    join(lines.take(SHOWN_MAX).chain((more > 0).then(|| format!("… and {} more", grouped(more)))), "\n", |line| line)
+}
+
+pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -> CommandResult {
+    options.software.check_files()?;
+    if !job.inputs.files.is_empty() {
+        let manifest = job.blobs.add_inputs(&job.inputs)?;
+        job.blobs.add_manifest(&manifest);
+    }
+    let urls = job.inputs.files.extract_if(.., |_, input| input.url().is_some()).map(|(path, _)| path);
+    let remote = [options.software.given()].into_iter().filter(|given| !given.is_empty()).chain(urls).collect();
+    let after = job.body["after"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|after| after["reuse"] != true)
+        .map(|after| output::text(&after["job"]))
+        .collect();
+    let (grid, seed) = (job.parameters.grid(), options.seed.unwrap_or_default());
+    let command = |task| options.command.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
+    let commands = (0..job.task_count as u32).take(SHOWN_MAX).map(command).collect();
+    let inputs = job.inputs.files.into_iter().map(|(path, input)| Input {
+        path,
+        bytes: input.bytes,
+        shared: input.role.is_shared,
+    });
+    let mut inputs = Vec::from_iter(inputs);
+    inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
+    let upload_bytes = upload::missing(session, job.blobs).await?.bytes();
+    output::object(
+        session.global.output,
+        &Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after },
+        DETAILS,
+    );
+    Ok(0)
+}

@@ -1,0 +1,187 @@
+//! The options that name earlier jobs: `--after`, `--reuse`, `--input JOB:PATH`, `--each JOB:` and `--each NAME=@JOB:GLOB`.
+
+use super::options::RunOptions;
+use super::parameters::table_of;
+use crate::arguments::each::Each;
+use crate::jobs::tasks::Pages;
+use crate::jobs::watch;
+use crate::session::{Session, ids};
+use crate::submission::after::check_can_succeed;
+use crate::terminal::fail::Failure;
+use crate::terminal::output::warn;
+use forge_adapters::command::{Axis, Pattern};
+use forge_api::dependency::DependencyRequest;
+use forge_api::job::Job;
+use forge_api::task::{Task, TaskState};
+use forge_client::Request;
+use std::collections::BTreeMap;
+
+/// How many jobs of the same name are searched for one that can be reused.
+const RUNS_SEARCHED_MAX: usize = 50;
+
+/// What a job takes from earlier ones.
+#[derive(Default)]
+pub struct Earlier {
+    pub after: Vec<DependencyRequest>,
+    /// The task inputs that they provide.
+    pub inputs: Vec<String>,
+    /// The axes that range over them, by the text of their `--each`.
+    pub each: BTreeMap<String, Each>,
+}
+
+/// Splits `JOB:PATH`, unless it is a local path or a URL.
+pub fn reference(text: &str) -> Option<(&str, &str)> {
+    let (job, path) = text.split_once(':')?;
+    let is_local = job.is_empty() || job.contains(['/', '{', '=', '*']) || super::inputs::exists(text);
+    (!is_local && !path.starts_with('/')).then_some((job, path))
+}
+
+impl Earlier {
+    /// Looks up the jobs, and waits for those that `--each` ranges over.
+    pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {
+        let after = options.after.resolve(&session.client).await?.unwrap_or_default();
+        let mut earlier = Earlier { after, ..Earlier::default() };
+        for (job, path) in options.inputs.iter().filter_map(|text| reference(text)) {
+            if path.is_empty() || path.contains(['*', '?']) {
+                let fix = format!(
+                    "use `--after {job}=.` for all of its files, or `--each 'f=@{job}:{path}'` for a task per file"
+                );
+                return Err(Failure::usage(format!("`--input {job}:{path}` must name one file or folder per task"))
+                    .with_fix(fix));
+            }
+            let prefix = folder_prefix(earlier.depend_on(session, job).await?);
+            earlier.inputs.push(prefix + path);
+        }
+        for text in &options.each {
+            let each = if let Some((job, "")) = reference(text) {
+                each_task(session, earlier.depend_on(session, job).await?).await
+            } else if let Some((name, files)) = text.split_once("=@")
+                && let Some((job, glob)) = reference(files)
+            {
+                earlier.inputs.push(format!("{{{name}}}"));
+                each_file(session, earlier.depend_on(session, job).await?, name, glob).await
+            } else {
+                continue;
+            };
+            earlier
+                .each
+                .insert(text.clone(), each.map_err(|failure| failure.with_context(&format!("`--each {text}`")))?);
+        }
+        match &options.reuse {
+            Some(name) if options.job.given["name"] == **name => earlier.reuse(previous_run(session, name).await?),
+            Some(name) => earlier.reuse(Some(ids::JOB.find(&session.client, name).await?)),
+            None => {}
+        }
+        if options.add_to.is_some() && !earlier.after.is_empty() {
+            return Err(Failure::usage("added tasks cannot depend on another job")
+                .with_fix("submit them as a job of their own"));
+        }
+        Ok(earlier)
+    }
+
+    fn reuse(&mut self, job: Option<String>) {
+        if let Some(DependencyRequest { job, .. }) = self.after.iter().find(|known| known.folder.is_none()) {
+            warn(&format!(
+                "the files of {job} are in a folder with that name, so no run after another job can be reused; use `--after JOB=FOLDER`"
+            ));
+        }
+        let Some(job) = job else { return };
+        match self.after.iter_mut().find(|known| known.job == job) {
+            Some(known) => known.reuse = Some(true),
+            None => self.after.push(DependencyRequest {
+                job,
+                folder: Some(String::new()),
+                accepts_failure: Some(true),
+                reuse: Some(true),
+            }),
+        }
+    }
+
+    /// Returns the dependency on a job. A new one provides no files.
+    async fn depend_on(&mut self, session: &Session, name: &str) -> Result<&mut DependencyRequest, Failure> {
+        let job = ids::JOB.find(&session.client, name).await?;
+        let at = self.after.iter().position(|known| known.job == job).unwrap_or(self.after.len());
+        if at == self.after.len() {
+            check_can_succeed(&session.client, &job).await?;
+            self.after.push(DependencyRequest { job, folder: Some(String::new()), accepts_failure: None, reuse: None });
+        }
+        Ok(&mut self.after[at])
+    }
+}
+
+/// Returns the newest job of this name that has results, or may yet have them. A script's first run has none.
+async fn previous_run(session: &Session, name: &str) -> Result<Option<String>, Failure> {
+    let path = forge_client::path("/v1/jobs?order=desc&owner=self", &[("name", Some(name.into()))]);
+    let runs = session.client.list::<Job>(&path, RUNS_SEARCHED_MAX).await?.data;
+    let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks.is_some_and(|tasks| tasks.succeeded > 0));
+    Ok(usable.map(|run| run.id.clone()))
+}
+
+/// Has a dependency provide its files, in the task's folder unless `--after` names another. Returns what their paths start with.
+fn folder_prefix(dependency: &mut DependencyRequest) -> String {
+    dependency.folder.take_if(|folder| folder.is_empty());
+    match dependency.folder.get_or_insert_with(|| ".".into()).as_str() {
+        "." => String::new(),
+        folder => format!("{folder}/"),
+    }
+}
+
+/// Waits for a job to finish, and returns the pages of its tasks that have succeeded.
+async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> Result<Pages, Failure> {
+    let job = watch::until_finished(session, &dependency.job).await?;
+    if dependency.accepts_failure.is_none() {
+        check_can_succeed(&session.client, &dependency.job).await?;
+    }
+    if let Some(tasks) = job.tasks.filter(|tasks| tasks.succeeded < tasks.total) {
+        warn(&format!(
+            "leaving out {} of the {} tasks of {}, which did not succeed",
+            tasks.total - tasks.succeeded,
+            tasks.total,
+            job.id
+        ));
+    }
+    Ok(Pages::new(&dependency.job, Some(TaskState::Succeeded)))
+}
+
+async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<Each, Failure> {
+    let (mut pages, mut rows) = (succeeded_tasks(session, dependency).await?, Vec::new());
+    while let Some(tasks) = pages.next::<Task>(&session.client).await? {
+        for Task { params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
+            if rows.is_empty() {
+                rows.push(Vec::from_iter(params.keys().cloned()));
+            }
+            rows.push(params.values().map(|value| value.as_str().unwrap_or_default().into()).collect());
+        }
+    }
+    if rows.is_empty() {
+        return Err(Failure::usage(format!("{} has no task with parameters that has succeeded", dependency.job)));
+    }
+    table_of(format!("{}.csv", dependency.job), rows)
+}
+
+async fn each_file(
+    session: &Session,
+    dependency: &mut DependencyRequest,
+    name: &str,
+    glob: &str,
+) -> Result<Each, Failure> {
+    let (prefix, pattern, job) = (folder_prefix(dependency), Pattern::new(glob), &dependency.job);
+    let (mut pages, mut values, mut example) = (succeeded_tasks(session, dependency).await?, Vec::new(), None);
+    while let Some(tasks) = pages.next::<Task>(&session.client).await? {
+        for mut task in tasks {
+            if task.outputs.len() < task.output_count as usize {
+                task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{}", task.task))).await?;
+            }
+            for path in task.outputs.into_iter().map(|output| output.saved_path) {
+                values.extend(pattern.matches(&path).then(|| format!("{prefix}{path}")));
+                example.get_or_insert(path);
+            }
+        }
+    }
+    if values.is_empty() {
+        let fix = example
+            .map_or("keep its files with `--output`".into(), |path| format!("its files have paths such as `{path}`"));
+        return Err(Failure::usage(format!("no output of {job} matches")).with_fix(fix));
+    }
+    Ok(Each::Inline(Axis::Values { name: name.into(), values }))
+}

@@ -1,0 +1,222 @@
+//! The axes of a job, and the local files that differ between its tasks.
+
+use super::arguments;
+use super::inputs::{self, Inputs, Role};
+use super::upload::Blobs;
+use crate::arguments::each::Each;
+use crate::remote::url::{self, is_url};
+use crate::terminal::fail::{Failure, USAGE};
+use crate::terminal::output::join;
+use bytes::Bytes;
+use forge_adapters::command::{self, Axis, Grid, Table, TaskInput, Unknown};
+use forge_event::Digest;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+/// A longer list of values travels as a table, because the size of a spec is limited.
+const INLINE_BYTES_MAX: usize = 2048;
+/// The fix for a placeholder in a job without parameters.
+pub const ADD_EACH: &str =
+    "give the placeholder its values with `--each NAME=A,B,C` or `--each FILE.csv`, before the `--`";
+
+#[derive(Default)]
+pub struct Parameters {
+    pub axes: Vec<Axis>,
+    /// The axes that are tables, parsed and as they are uploaded.
+    tables: Vec<Table>,
+    pub csv: Vec<Bytes>,
+    pub task_inputs: Vec<String>,
+}
+
+/// Who has chosen the values of an axis.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Origin {
+    User,
+    /// It may be a colleague's, so its values cannot name files outside the current folder.
+    Job,
+}
+
+/// An `--input` with placeholders.
+struct Varying {
+    local: TaskInput,
+    /// Where tasks see it.
+    name: TaskInput,
+    role: Role,
+}
+
+impl Parameters {
+    /// Builds the axes, and adds the files that they and the `given` values of `--input` name.
+    pub fn new(
+        each: Vec<(Each, Origin)>,
+        mut given: Vec<(String, Role)>,
+        argv: &[String],
+        inputs: &mut Inputs,
+        blobs: &mut Blobs,
+    ) -> Result<Parameters, Failure> {
+        let (mut here, mut there, mut varying) = (Parameters::default(), Parameters::default(), Vec::new());
+        for (axis, _) in &each {
+            here.push(axis.clone());
+            if let Each::Files { name, .. } = axis
+                && command::is_name(name)
+            {
+                given.push((format!("{{{name}}}"), Role::SHARED));
+            }
+        }
+        let grid = here.grid();
+        for (text, role) in given {
+            let parse = |part: &str| here.parse_input(part);
+            if inputs::exists(&text) || parse(&text)?.parameters().next().is_none() {
+                inputs.add_option(&text, role)?;
+                continue;
+            }
+            // In `year={year}/part.csv`, the `=` is part of the path.
+            let exists = |path| parse(path).is_ok_and(|input| Path::new(&input.path(grid.values(0)).text).exists());
+            let renamed =
+                text.rsplit_once('=').filter(|(path, _)| grid.is_bounded(&[]) && !exists(&text) && exists(path));
+            let renamed = if is_url(&text) { inputs::rename_url(&text) } else { renamed };
+            let (local, name) = renamed.unwrap_or((&text, default_name(&text)));
+            if inputs::relative(local).is_none() && argv.iter().any(|word| word.contains(local)) {
+                return Err(Failure::usage(format!("tasks see `{local}` as `{name}`"))
+                    .with_fix(format!("write {name} in the command")));
+            }
+            varying.push(Varying { local: parse(local)?, name: parse(name)?, role: Role { is_shared: false, ..role } });
+            if !there.task_inputs.iter().any(|known| known == name) {
+                there.task_inputs.push(name.into());
+            }
+        }
+        let paths = varying.iter().filter_map(|input| input.name.leading_parameter());
+        let paths = BTreeSet::from_iter(paths.map(|at| &grid.names()[at]));
+        for (axis, origin) in each {
+            let axis = for_tasks(axis, |name| origin == Origin::User && paths.contains(name))?;
+            if let Each::Table { source, csv, .. } = &axis {
+                blobs.add(source, csv.clone().into());
+            }
+            there.push(axis);
+        }
+        // A larger grid is rejected with the spec.
+        if grid.is_bounded(&there.task_inputs) {
+            varying.iter().try_for_each(|input| input.add_files(&grid, &there.grid(), inputs))?;
+        }
+        Ok(there)
+    }
+
+    pub fn parse_input(&self, text: &str) -> Result<TaskInput, Failure> {
+        TaskInput::parse(text, self.grid().names()).map_err(|Unknown { detail, fix }| {
+            Failure::new(USAGE, "unknown-placeholder", format!("`--input {text}`: {detail}"))
+                .with_fix(if self.axes.is_empty() { ADD_EACH } else { &fix })
+        })
+    }
+
+    fn push(&mut self, each: Each) {
+        match each {
+            Each::Inline(axis) => self.axes.push(axis),
+            Each::Files { name, paths } => self.axes.push(Axis::Values { name, values: paths }),
+            Each::Table { csv, table, .. } => {
+                self.axes.push(Axis::Table { table: Digest::of(&csv) });
+                self.tables.push(table);
+                self.csv.push(csv.into());
+            }
+        }
+    }
+
+    pub fn grid(&self) -> Grid<'_> {
+        Grid::new(&self.axes, &self.tables, Table::columns)
+    }
+
+    /// Returns the parameters whose values are the paths of inputs.
+    pub fn files(&self) -> Vec<String> {
+        self.task_inputs.iter().filter_map(|text| arguments::placeholder(text)).map(String::from).collect()
+    }
+
+    /// Returns the first value of each parameter that may be the name of a file which tasks do not get.
+    pub fn first_values(&self) -> BTreeMap<String, String> {
+        let (grid, files) = (self.grid(), self.files());
+        let others = grid.combination(0).filter(|(name, value)| !files.contains(name) && value.parse::<i64>().is_err());
+        others.map(|(name, value)| (name.clone(), value)).collect()
+    }
+}
+
+impl Varying {
+    /// Adds the file of every task. The grids have the values as they were given, and as tasks get them.
+    fn add_files(&self, here: &Grid<'_>, there: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
+        let used = || self.local.parameters().chain(self.name.parameters());
+        let ((stride, count), mut seen) = (here.period(used()), BTreeSet::new());
+        for index in (0..count).map(|at| at * stride) {
+            let (local, name) = (self.local.path(here.values(index)), self.name.path(there.values(index)));
+            let checked = command::check_path(&name.text);
+            let is_absent = local.is_optional && (checked.is_err() || !Path::new(&local.text).is_file());
+            if is_absent || !seen.insert((local.text.clone(), name.text.clone())) {
+                continue;
+            }
+            let invalid = |why| {
+                Failure::usage(format!("the input {:?} {why}", name.text))
+                    .with_fix("for a file outside the current folder, put its whole path into a CSV file")
+            };
+            let added = checked.map_err(invalid).and_then(|()| inputs.add(&local.text, &name.text, self.role));
+            added.map_err(|failure| failure.with_context(here.place(index, used()).trim_end_matches(": ")))?;
+        }
+        Ok(())
+    }
+}
+
+/// A template outside the current folder loses the folders before its first placeholder.
+fn default_name(template: &str) -> &str {
+    let is_remote = is_url(template);
+    let template = if is_remote { url::location(template) } else { template };
+    let fixed = template.split('{').next().unwrap_or_default();
+    fixed
+        .rfind('/')
+        .filter(|_| is_remote || inputs::relative(fixed).is_none())
+        .map_or(template, |end| &template[end + 1..])
+}
+
+/// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.
+fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
+    let here = std::env::current_dir().unwrap_or_default();
+    let is_moved = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
+    let cell = |cell: (&String, &str)| if is_moved(cell) { inside(&here, cell.1) } else { cell.1.to_owned() };
+    let (values, name): (Vec<String>, _) = match each {
+        Each::Files { name, paths } => (inputs::names_of_matches(&paths), name),
+        Each::Inline(Axis::Values { name, values }) => {
+            (values.iter().map(|value| cell((&name, value))).collect(), name)
+        }
+        Each::Table { ref source, ref table, .. } => {
+            let rows = || (0..table.row_count()).map(|row| table.columns().iter().zip(table.row(row)));
+            if !rows().flatten().any(is_moved) {
+                return Ok(each);
+            }
+            let rows = rows().map(|row| row.map(cell).collect());
+            return table_of(source.clone(), [table.columns().to_vec()].into_iter().chain(rows));
+        }
+        range => return Ok(range),
+    };
+    // A table would accept an invalid name by changing it.
+    if values.iter().map(|value| value.len() + 3).sum::<usize>() <= INLINE_BYTES_MAX || !command::is_name(&name) {
+        return Ok(Each::Inline(Axis::Values { name, values }));
+    }
+    table_of(format!("{name}.csv"), [name].into_iter().chain(values).map(|value| vec![value]))
+}
+
+/// Makes a path relative: to the folder `here` if it is inside, and otherwise to the root, as `tar` does. A URL
+/// becomes `HOST/PATH`, as with `wget --force-directories`.
+fn inside(here: &Path, path: &str) -> String {
+    if is_url(path) {
+        return url::location(path).into();
+    }
+    let mut absolute = PathBuf::new();
+    for component in here.join(path).components() {
+        match component {
+            Component::ParentDir => drop(absolute.pop()),
+            other => absolute.push(other),
+        }
+    }
+    let relative = absolute.strip_prefix(here).unwrap_or(&absolute).to_string_lossy();
+    let relative = if relative.is_empty() { "." } else { relative.trim_start_matches('/') };
+    format!("{relative}{}", if path.ends_with('/') { "/" } else { "" })
+}
+
+/// Returns the axis with these rows, of which the first is the header.
+pub fn table_of(source: String, rows: impl IntoIterator<Item = Vec<String>>) -> Result<Each, Failure> {
+    let csv = join(rows, "", |row| join(row, ",", |value| format!("\"{}\"", value.replace('"', "\"\""))) + "\n");
+    Each::of_csv(source, csv.into())
+}

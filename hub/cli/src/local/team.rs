@@ -1,0 +1,105 @@
+//! What `forge hub start` adds to `forge hub run`: it creates the hub, and sets it up for one team.
+
+use crate::session::contexts::Contexts;
+use crate::session::invitation::{self, Invitation, TEAM};
+use crate::terminal::fail::Failure;
+use crate::terminal::output;
+use anyhow::Context;
+use forge_api::ledger::Transfer;
+use forge_api::project::Project;
+use forge_api::requests::CreditsRequest;
+use forge_client::Request;
+use forge_event::Scope;
+use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
+use forge_hub::node::init::{self, Settings};
+use forge_projections::genesis::PROJECT;
+use std::net::{IpAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+/// Exists in the data directory until the set-up is complete, so that an interrupted one is repeated.
+const PENDING_FILE: &str = "setup-pending";
+/// Three million core-years at the default price: usage is recorded, but never limited.
+const CREDITS: &str = "1000000000000";
+/// An address outside every local network (RFC 5737).
+const ELSEWHERE: &str = "192.0.2.1:9";
+
+pub fn default_directory() -> Result<PathBuf, Failure> {
+    let chosen = std::env::var_os("XDG_DATA_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = chosen.or_else(|| Some(std::env::home_dir()?.join(".local/share")));
+    Ok(base
+        .ok_or_else(|| Failure::usage("this user has no home directory").with_fix("pass `--data DIR`"))?
+        .join("forge/hub"))
+}
+
+/// Returns this machine's address on its default route or, without one, on its first network.
+fn own_address() -> Option<IpAddr> {
+    // Connecting a UDP socket sends nothing.
+    let routed =
+        UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(ELSEWHERE).and_then(|()| socket.local_addr()));
+    let others = if_addrs::get_if_addrs().into_iter().flatten().map(|interface| interface.ip());
+    routed.into_iter().map(|address| address.ip()).chain(others).find(|ip| ip.is_ipv4() && !ip.is_loopback())
+}
+
+/// Creates a hub whose set-up is pending.
+pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
+    if settings.listen.rest.ip().is_unspecified() {
+        settings.advertise = settings.advertise.or(own_address().map(|ip| ip.to_string()));
+    }
+    // The address would otherwise be recorded in a hub that cannot start.
+    let rest = settings.listen.rest;
+    std::net::TcpListener::bind(rest)
+        .with_context(|| format!("cannot listen on {rest}; choose another address with `--listen`"))?;
+    forge_log::files::private_folder(data)
+        .and_then(|_| std::fs::write(data.join(PENDING_FILE), ""))
+        .with_context(|| format!("writing to {}", data.display()))?;
+    Ok(init::found(data, TEAM, settings).await.map(drop)?)
+}
+
+/// What a set-up has created.
+pub struct SetUp {
+    pub context: String,
+    pub agent_command: String,
+}
+
+/// Completes the set-up of the hub that is running at `url`, if it is pending.
+pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> {
+    if !data.join(PENDING_FILE).exists() {
+        return Ok(None);
+    }
+    let read = |name| {
+        std::fs::read_to_string(data.join(name)).with_context(|| format!("reading {name} in {}", data.display()))
+    };
+    let (urls, ca_pem) = (vec![url], read(CA_FILE)?);
+    let config = forge_client::Config {
+        nodes: urls.clone(),
+        ca_pem: Some(ca_pem.clone().into()),
+        key: Some(read(ADMIN_KEY_FILE)?.trim().into()),
+        ..Default::default()
+    };
+    let client = forge_client::Client::new(config)?;
+    let project: Project = client.json(Request::get(format!("/v1/projects/{PROJECT}"))).await.map_err(|error| {
+        Failure::from(error).with_fix("this machine has to reach the hub too; start it with another `--advertise HOST`")
+    })?;
+    let agent_command = invitation::agent_command(&client, &project).await?;
+    let credits = CreditsRequest { amount: CREDITS.into(), reference: Some("forge hub start".into()) };
+    let _: Transfer = client.post(&format!("/v1/projects/{PROJECT}/credits"), &credits).await?;
+    let user = std::env::var("USER").ok().filter(|user| !user.is_empty());
+    let key = invitation::create_key(&client, &project, user.as_deref().unwrap_or("admin"), &Scope::ALL).await?;
+    let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
+    context.project = Some(project.id.clone());
+    let context = Contexts::add(TEAM, context)?;
+    std::fs::remove_file(data.join(PENDING_FILE)).context("completing the set-up")?;
+    Ok(Some(SetUp { context, agent_command }))
+}
+
+/// Tells the user what is running, and what to do next.
+pub fn print_banner(url: &str, data: &Path, set_up: Option<&SetUp>) {
+    output::err(&format!("Forge Hub is running at {url}, with its data in {}. Ctrl-C stops it.\n", data.display()));
+    if let Some(SetUp { agent_command, .. }) = set_up {
+        output::err(&format!(
+            "On each machine that should compute, run this line, and treat it like a password:\n\n  {agent_command}\n"
+        ));
+        output::err("Then, in another terminal on this machine:\n\n  forge run -- echo hello\n");
+    }
+    output::err("`forge invite NAME` adds a colleague, and `forge invite --agent` prints a new line for machines.");
+}

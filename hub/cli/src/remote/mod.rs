@@ -1,0 +1,181 @@
+//! Files that are neither here nor on the hub: on a web server, in a bucket or in a registry.
+//!
+//! This process copies them to the hub, so that its credentials stay here and the hub fetches no URL.
+
+pub mod bucket;
+mod digests;
+pub mod url;
+
+use crate::session::Session;
+use crate::terminal::fail::{Failure, OTHER};
+use crate::terminal::output;
+use crate::terminal::progress::Progress;
+use anyhow::anyhow;
+use bytes::Bytes;
+use forge_adapters::command::Slice;
+use forge_api::readable::{bytes, counted};
+use forge_client::Keep;
+use forge_event::Digest;
+use forge_event::digest::hex;
+use forge_hub::storage::blobs::BLOB_BYTES_MAX;
+use futures::future::LocalBoxFuture;
+use futures::stream::{self, LocalBoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
+use sha2::{Digest as _, Sha256};
+use std::fs::File;
+use std::io::{IsTerminal, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A connection that is silent for this long has failed.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of files that are copied at once. Each is in the temporary directory until it has been uploaded.
+pub const TRANSFERS_MAX: usize = 6;
+/// The pauses after which a download that has failed is started again.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
+const PART_BYTES: u64 = 1 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+type Parts = LocalBoxStream<'static, anyhow::Result<Bytes>>;
+
+/// A file that can be downloaded.
+pub struct RemoteFile {
+    /// For messages. It has no credentials.
+    name: String,
+    /// Stays the same only as long as the contents do. Without one, the file is downloaded every time.
+    version: Option<String>,
+    /// In hex.
+    sha256: Option<String>,
+    open: Box<dyn Fn() -> LocalBoxFuture<'static, anyhow::Result<Parts>>>,
+}
+
+impl RemoteFile {
+    pub fn new<S, E>(
+        name: String,
+        version: Option<String>,
+        open: impl AsyncFnOnce() -> anyhow::Result<S> + Clone + 'static,
+    ) -> RemoteFile
+    where
+        S: Stream<Item = Result<Bytes, E>> + 'static,
+        E: Into<anyhow::Error> + 'static,
+    {
+        let open = move || open.clone()().map(|parts| Ok(parts?.err_into().boxed_local())).boxed_local();
+        RemoteFile { name, version, sha256: None, open: Box::new(open) }
+    }
+
+    /// Returns a range of a local file, such as a member of an archive.
+    pub fn local(path: PathBuf, range: Range<u64>) -> RemoteFile {
+        let version = path
+            .metadata()
+            .ok()
+            .map(|file| format!("{:?}", (&path, &range, file.ino(), file.ctime(), file.ctime_nsec())));
+        RemoteFile::new(path.display().to_string(), version, async move || {
+            let mut file = File::open(path)?;
+            file.seek(SeekFrom::Start(range.start))?;
+            Ok(stream::iter(range.clone().step_by(PART_BYTES as usize)).map(move |at| {
+                let mut part = vec![0; (range.end - at).min(PART_BYTES) as usize];
+                file.read_exact(&mut part).map(|()| part.into())
+            }))
+        })
+    }
+
+    /// Has the contents verified against a checksum, if there is one.
+    pub fn with_sha256(self, sha256: Option<&str>) -> RemoteFile {
+        let sha256 = sha256.map(String::from);
+        RemoteFile { version: sha256.clone().or(self.version), sha256, ..self }
+    }
+
+    async fn download(&self, path: &Path, received: &AtomicU64) -> anyhow::Result<Slice> {
+        let is_refused =
+            |error: &reqwest::Error| error.status().is_some_and(|status| matches!(status.as_u16(), 400..=404));
+        for delay in RETRY_DELAYS {
+            match self.try_download(path, received).await {
+                Err(error) if !error.downcast_ref().is_some_and(is_refused) => tokio::time::sleep(delay).await,
+                outcome => return outcome?,
+            }
+        }
+        self.try_download(path, received).await?
+    }
+
+    /// The inner error is about the contents, so another try would have it too.
+    async fn try_download(&self, path: &Path, received: &AtomicU64) -> anyhow::Result<anyhow::Result<Slice>> {
+        let (mut parts, mut file) = ((self.open)().await?, File::create(path)?);
+        let (mut blake3, mut sha256) = (blake3::Hasher::new(), self.sha256.as_ref().map(|_| Sha256::new()));
+        while let Some(part) = parts.try_next().await? {
+            if blake3.update(&part).count() > BLOB_BYTES_MAX {
+                return Ok(Err(anyhow!("it exceeds {}", bytes(BLOB_BYTES_MAX))));
+            }
+            sha256.iter_mut().for_each(|sha256| sha256.update(&part));
+            file.write_all(&part)?;
+            received.fetch_add(part.len() as u64, Ordering::Relaxed);
+        }
+        let blob = Slice { digest: Digest(blake3.finalize().into()), offset: 0, bytes: blake3.count() };
+        Ok(if sha256.map(|sha256| hex(&sha256.finalize())) == self.sha256 {
+            Ok(blob)
+        } else {
+            Err(anyhow!("checksum mismatch"))
+        })
+    }
+
+    async fn copy(&self, session: &Session, received: &AtomicU64, sent: Arc<AtomicU64>) -> Result<Slice, Failure> {
+        let folder = private_folder()?;
+        let path = folder.path().join(Path::new(&self.name).file_name().unwrap_or("download".as_ref()));
+        let blob = self.download(&path, received).await.map_err(|error| unreadable(&self.name, error))?;
+        self.version.iter().for_each(|version| digests::remember(version, blob));
+        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest]).await?.is_empty() {
+            session.client.put_file(blob.digest, &path, Keep::WithJobs, sent).await?;
+        }
+        Ok(blob)
+    }
+}
+
+pub fn unreadable(name: &str, error: impl Into<anyhow::Error>) -> Failure {
+    Failure::new(OTHER, "download-failed", format!("cannot read {name}: {}", causes(&error.into())))
+}
+
+/// Joins the causes of an error, except those that it quotes already.
+fn causes(error: &anyhow::Error) -> String {
+    let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
+    error.chain().map(ToString::to_string).reduce(add).unwrap_or_default()
+}
+
+/// Creates a temporary directory that other users cannot enter.
+pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
+    let created = tempfile::Builder::new()
+        .prefix("forge-")
+        .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
+        .tempdir();
+    created
+        .map_err(|error| Failure::usage(format!("cannot create a temporary directory: {error}")).with_fix("set TMPDIR"))
+}
+
+/// Returns the blob of each file, after copying those that the project is not known to have. `noun` is the word for one.
+pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
+    let mut blobs = Vec::from_iter(files.iter().map(|file| digests::recall(file.version.as_ref()?)));
+    let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest))).await?;
+    let needed =
+        Vec::from_iter((0..files.len()).filter(|at| blobs[*at].is_none_or(|blob| missing.contains(&blob.digest))));
+    if !needed.is_empty() {
+        output::note(session.global.output, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
+    }
+    let (received, sent) = (AtomicU64::new(0), Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default())));
+    let copies =
+        stream::iter(&needed).map(async |at| (*at, files[*at].copy(session, &received, sent[*at].clone()).await));
+    let (mut copies, mut progress, mut done) =
+        (copies.buffer_unordered(TRANSFERS_MAX), Progress::new(session.global.output), 0);
+    while done < needed.len() {
+        if let Ok(Some((at, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {
+            progress.clear();
+            (blobs[at], done) = (Some(copied?), done + 1);
+        } else if std::io::stderr().is_terminal() {
+            let sent = sent.iter().map(|sent| sent.load(Ordering::Relaxed)).sum();
+            let line = format!("downloaded {}, uploaded {}", bytes(received.load(Ordering::Relaxed)), bytes(sent));
+            progress.show_line((100 * done / needed.len()) as u64, &format!("{noun}s"), &line);
+        }
+    }
+    Ok(blobs.into_iter().flatten().collect())
+}

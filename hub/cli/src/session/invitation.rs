@@ -1,0 +1,83 @@
+//! Invitations: one line that gives a colleague, or a machine, all that it needs to join a hub.
+
+use super::contexts::{Context, Contexts};
+use crate::terminal::fail::Failure;
+use crate::terminal::output::shell_word;
+use anyhow::Context as _;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use forge_api::agent::Enrolment;
+use forge_api::project::{NewKey, Project};
+use forge_api::requests::{EnrolmentRequest, KeyRequest};
+use forge_client::Client;
+use forge_event::{Digest, Scope};
+use serde::{Deserialize, Serialize};
+
+/// The name of the provider that stands for a team's own machines, and of the context for its hub.
+pub const TEAM: &str = "team";
+const PREFIX: &str = "fi_";
+
+/// A context that can be pasted. It is as secret as the API key in it.
+#[derive(Serialize, Deserialize)]
+pub struct Invitation {
+    pub urls: Vec<String>,
+    pub ca_pem: Option<String>,
+    pub key: String,
+}
+
+impl Invitation {
+    pub fn encode(&self) -> String {
+        PREFIX.to_owned() + &BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).expect("it consists of strings"))
+    }
+
+    pub fn decode(text: &str) -> Result<Invitation, Failure> {
+        let bytes = text.trim().strip_prefix(PREFIX).and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok());
+        let invitation = bytes.and_then(|bytes| serde_json::from_slice::<Invitation>(&bytes).ok());
+        invitation.filter(|invitation| !invitation.urls.is_empty()).ok_or_else(|| {
+            Failure::usage("the invitation is corrupt or incomplete")
+                .with_fix("copy the whole line that `forge invite NAME` has printed")
+        })
+    }
+
+    /// Stores the CA certificate next to the contexts, and returns the context that refers to it.
+    pub fn into_context(self) -> Result<Context, Failure> {
+        let mut context = Context { urls: self.urls, key: Some(self.key), ..Context::default() };
+        if let Some(pem) = self.ca_pem {
+            let directory = std::path::absolute(Contexts::directory()?).context("finding the configuration")?;
+            let path =
+                directory.join(format!("ca-{}.pem", forge_event::digest::hex(&Digest::of(pem.as_bytes()).0[..16])));
+            let written = std::fs::create_dir_all(&directory)
+                .and_then(|()| forge_hub::node::data_dir::write_private(&path, pem.as_bytes()));
+            written.with_context(|| format!("writing {}", path.display()))?;
+            context.ca = Some(path);
+        }
+        Ok(context)
+    }
+}
+
+/// Creates an API key for a person, and returns its secret.
+pub async fn create_key(client: &Client, project: &Project, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
+    let scopes = Some(scopes.iter().map(|scope| scope.name().into()).collect());
+    let request = KeyRequest { project: Some(project.id.clone()), label: name.into(), scopes, ..KeyRequest::default() };
+    let NewKey { key, .. } = client.post("/v1/keys", &request).await?;
+    Ok(key.context("the hub returned no key")?)
+}
+
+/// Returns a command that makes any number of machines agents of a project.
+pub async fn agent_command(client: &Client, project: &Project) -> Result<String, Failure> {
+    let providers = client.list::<forge_api::agent::Provider>("/v1/providers", usize::MAX).await?.data;
+    let provider = match providers.into_iter().find(|provider| provider.name == TEAM) {
+        Some(provider) => provider.into_inner(),
+        None => client.post("/v1/providers", &forge_api::requests::ProviderRequest { name: TEAM.into() }).await?,
+    };
+    client.allow_provider(&project.id, &provider.id).await?;
+    let request = EnrolmentRequest {
+        provider: provider.id,
+        name: Some(TEAM.into()),
+        reusable: Some(true),
+        ..EnrolmentRequest::default()
+    };
+    let Enrolment { token, .. } = client.post("/v1/agents/enrolments", &request).await?;
+    // Other users of that machine could read an argument, but not a variable.
+    let token = token.context("the hub returned no token")?;
+    Ok(format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-commands {}", shell_word(&project.name)))
+}

@@ -1,0 +1,123 @@
+//! Finds an image in what `docker save`, `podman save` or `skopeo copy` has written. Nothing is extracted here.
+
+use super::Found;
+use crate::remote::{RemoteFile, private_folder};
+use crate::terminal::fail::Failure;
+use anyhow::{Context, Result, bail, ensure};
+use forge_adapters::command::resolve_link;
+use forge_adapters::command::software::CONFIG_BYTES_MAX;
+use forge_event::digest::hex;
+use forge_hub::storage::blobs::BLOB_BYTES_MAX;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Maximum number of indexes that lead to a manifest.
+const NESTING_MAX: usize = 4;
+
+/// Returns the file that a value of `--image` names, or `None` if it names an image in a registry.
+pub fn path(image: &str) -> Option<&Path> {
+    let named = ["docker-archive:", "oci-archive:"].iter().find_map(|transport| image.strip_prefix(transport));
+    let is_path = image.starts_with(['.', '/'])
+        || [".tar", ".gz", ".tgz", ".sif", ".json", ".lock"].iter().any(|end| image.ends_with(end));
+    named.or(is_path.then_some(image)).map(Path::new)
+}
+
+pub fn find(path: &Path, architecture: &str) -> Result<Found, Failure> {
+    let folder = private_folder()?;
+    let found = Archive::open(path, folder.path()).and_then(|archive| {
+        let (config, layers) = archive.image(architecture)?;
+        let config = archive.read(&config)?;
+        let name =
+            format!("{}@sha256:{}", path.file_name().unwrap_or_default().display(), hex(&Sha256::digest(&config)));
+        let layer = |name: &String| {
+            Ok(RemoteFile::local(archive.path.clone(), archive.range(name)?)
+                .with_sha256(name.strip_prefix("blobs/sha256/")))
+        };
+        Found::image(name, config, layers.iter().map(layer).collect::<Result<_>>()?)
+    });
+    found.map(|found| Found { _folder: Some(folder), ..found }).map_err(|error| {
+        Failure::usage(format!("cannot read the image {}: {error}", path.display()))
+            .with_fix("write an archive with `docker save` or `skopeo copy`, or name an image in a registry")
+    })
+}
+
+/// An uncompressed tar file, and where its members are.
+struct Archive {
+    path: PathBuf,
+    members: BTreeMap<String, Range<u64>>,
+}
+
+impl Archive {
+    fn open(path: &Path, temporary: &Path) -> Result<Archive> {
+        let (mut path, mut magic) = (path.canonicalize()?, [0; 2]);
+        File::open(&path)?.read_exact_at(&mut magic, 0)?;
+        if magic == [0x1f, 0x8b] {
+            let compressed = File::open(std::mem::replace(&mut path, temporary.join("image.tar")))?;
+            let mut plain = flate2::read::MultiGzDecoder::new(compressed).take(BLOB_BYTES_MAX);
+            ensure!(
+                std::io::copy(&mut plain, &mut File::create(&path)?)? < BLOB_BYTES_MAX,
+                "it is too large to decompress here"
+            );
+        }
+        let (mut members, mut links) = (BTreeMap::new(), Vec::new());
+        for entry in tar::Archive::new(File::open(&path)?).entries_with_seek()? {
+            let entry = entry.context("it is not a tar file")?;
+            let (name, start) =
+                (entry.path()?.to_string_lossy().trim_start_matches("./").to_owned(), entry.raw_file_position());
+            match entry.link_name()? {
+                // Docker stores a layer that occurs twice as a link.
+                Some(target) => {
+                    links.extend(resolve_link(&name, &target.to_string_lossy()).map(|target| (name, target)))
+                }
+                None => _ = members.insert(name, start..start.saturating_add(entry.size())),
+            }
+        }
+        for (name, target) in links {
+            members.extend(members.get(&target).cloned().map(|range| (name, range)));
+        }
+        Ok(Archive { path, members })
+    }
+
+    fn range(&self, name: &str) -> Result<Range<u64>> {
+        self.members.get(name).cloned().with_context(|| format!("it has no `{name}`"))
+    }
+
+    fn read(&self, name: &str) -> Result<Vec<u8>> {
+        let Range { start, end } = self.range(name)?;
+        ensure!(end - start <= CONFIG_BYTES_MAX, "`{name}` exceeds {} MiB", CONFIG_BYTES_MAX >> 20);
+        let mut contents = vec![0; (end - start) as usize];
+        File::open(&self.path)?.read_exact_at(&mut contents, start)?;
+        Ok(contents)
+    }
+
+    /// Returns the names of the configuration and of the layers.
+    fn image(&self, architecture: &str) -> Result<(String, Vec<String>)> {
+        let parse = |name: &str| {
+            serde_json::from_slice::<Value>(&self.read(name)?).with_context(|| format!("`{name}` is not JSON"))
+        };
+        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        if self.members.contains_key("manifest.json") {
+            let [image] = &list(&parse("manifest.json")?)[..] else { bail!("it must have exactly one image") };
+            return Ok((text(&image["Config"]), list(&image["Layers"]).iter().map(text).collect()));
+        }
+        let blob = |descriptor: &Value| format!("blobs/{}", text(&descriptor["digest"]).replace(':', "/"));
+        let mut document = parse("index.json")?;
+        for _ in 0..NESTING_MAX {
+            let mut entries = list(&document["manifests"]);
+            entries
+                .retain(|entry| entry.get("platform").is_none_or(|platform| platform["architecture"] == architecture));
+            entries.dedup_by_key(|entry| blob(entry));
+            let [entry] = &entries[..] else { break };
+            document = parse(&blob(entry))?;
+        }
+        ensure!(document.get("layers").is_some(), "it must have exactly one image for {architecture}");
+        Ok((blob(&document["config"]), list(&document["layers"]).iter().map(blob).collect()))
+    }
+}

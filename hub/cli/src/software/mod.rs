@@ -1,0 +1,137 @@
+//! `--image` and `--conda`: resolves the software of a job, and copies what the hub does not have of it.
+
+mod archive;
+mod conda;
+mod registry;
+
+use crate::remote::{self, RemoteFile};
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output;
+use clap::Args;
+use forge_adapters::command::software::{ARCHITECTURE, ARCHIVES_MAX, NAME_BYTES_MAX, Software};
+use forge_event::Digest;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+#[derive(Args)]
+#[group(multiple = false)]
+pub struct SoftwareOptions {
+    /// Use this container image, from a registry or an archive such as `docker save` writes
+    #[arg(long)]
+    image: Option<String>,
+    /// Use these conda packages: a spec such as 'gdal>=3.9', or an environment file (repeatable)
+    #[arg(long, value_name = "SPEC")]
+    conda: Vec<String>,
+}
+
+#[derive(Args)]
+#[command(mut_group("SoftwareOptions", |group| group.required(true)))]
+#[command(after_help = "Examples:
+  forge resolve --conda environment.yml > tools.json
+  forge run --conda tools.json -- samtools version
+
+`forge run` resolves its software by itself. Use this to give several jobs exactly the same. The
+hub keeps the files for a day, and for as long as it keeps a job that has used them.")]
+pub struct Resolve {
+    #[command(flatten)]
+    software: SoftwareOptions,
+    /// The agents' processor [default: this machine's]
+    #[arg(long, value_parser = ["amd64", "arm64"])]
+    architecture: Option<String>,
+}
+
+/// Like [`Software`], with files that have yet to be copied.
+struct Found {
+    name: String,
+    architecture: String,
+    config: Vec<u8>,
+    archives: Vec<RemoteFile>,
+    /// Holds the archives, if they had to be decompressed.
+    _folder: Option<tempfile::TempDir>,
+}
+
+impl Found {
+    fn image(name: String, config: Vec<u8>, archives: Vec<RemoteFile>) -> anyhow::Result<Found> {
+        let parsed: Value = serde_json::from_slice(&config)?;
+        let [os, architecture] = ["os", "architecture"].map(|field| parsed[field].as_str().unwrap_or("unknown"));
+        anyhow::ensure!(
+            os == "linux" && matches!(architecture, "amd64" | "arm64"),
+            "it is for {os}/{architecture}; expected linux/amd64 or linux/arm64"
+        );
+        Ok(Found { name, architecture: architecture.into(), config, archives, _folder: None })
+    }
+}
+
+/// Returns the architecture of the agents with a CPU class.
+pub fn architecture(cpu_class: Option<&str>) -> &'static str {
+    cpu_class.map_or(ARCHITECTURE, |class| if class == "neon" { "arm64" } else { "amd64" })
+}
+
+impl SoftwareOptions {
+    /// Returns what was asked for, which is empty if nothing was.
+    pub fn given(&self) -> String {
+        output::join(self.image.iter().chain(&self.conda), ", ", String::clone)
+    }
+
+    /// Checks that the files which are named exist. Returns whether they are one that `forge resolve` has written.
+    pub fn check_files(&self) -> Result<bool, Failure> {
+        let image = self.image.iter().filter_map(|image| archive::path(image));
+        for path in image.chain(self.conda.iter().filter(|text| conda::is_file(text)).map(Path::new)) {
+            let mut first = [0];
+            File::open(path)
+                .and_then(|mut file| file.read(&mut first))
+                .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
+            if first == *b"{" {
+                let combined =
+                    || Failure::usage(format!("{} has been resolved, so nothing can be added to it", path.display()));
+                return if self.conda.len() > 1 { Err(combined()) } else { Ok(true) };
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the field of the spec and its value, once the hub has all of the software.
+    pub async fn resolve(
+        &self,
+        session: &Session,
+        architecture: &str,
+    ) -> Result<Option<(&'static str, Software)>, Failure> {
+        let (field, noun, given) =
+            if self.image.is_some() { ("image", "layer", self.given()) } else { ("conda", "package", self.given()) };
+        let found = match &self.image {
+            None if self.conda.is_empty() => return Ok(None),
+            _ if self.check_files()? => return read_resolved(&given).map(|software| Some((field, software))),
+            None => conda::find(&self.conda, architecture).await?,
+            Some(image) if let Some(path) = archive::path(image) => archive::find(path, architecture)?,
+            Some(image) => registry::find(image, architecture).await?,
+        };
+        if !(1..=ARCHIVES_MAX).contains(&found.archives.len()) {
+            return Err(Failure::usage(format!(
+                "`--{field} {given}` has {} {noun}s; expected 1 to {ARCHIVES_MAX}",
+                found.archives.len()
+            )));
+        }
+        let archives = remote::copy_all(session, &found.archives, noun).await?.iter().map(|blob| blob.digest).collect();
+        let (config, file) = (Digest::of(&found.config), if self.image.is_some() { "image.json" } else { "conda.txt" });
+        session.client.put_bytes(&config, Some(file), found.config.into()).await?;
+        let name = forge_api::text::clean(&found.name, NAME_BYTES_MAX);
+        Ok(Some((field, Software { name, architecture: found.architecture, config, archives })))
+    }
+}
+
+fn read_resolved(path: &str) -> Result<Software, Failure> {
+    let read = std::fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
+    read.map_err(|error| {
+        Failure::usage(format!("cannot read {path}: {error}")).with_fix("write it with `forge resolve`")
+    })
+}
+
+/// `forge resolve`.
+pub async fn resolve(session: &Session, Resolve { software, architecture }: Resolve) -> CommandResult {
+    let resolved = software.resolve(session, architecture.as_deref().unwrap_or(ARCHITECTURE)).await?;
+    output::json(&json!(resolved.map(|(_, software)| software)));
+    Ok(0)
+}

@@ -1,0 +1,46 @@
+"""Checks that another build of `forge`, whose command line is the arguments, computes the same bits as this one."""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import forge_hub
+import numpy
+
+DEMO = Path(__file__).parents[1] / "cli/src/local/demo"
+CALL = {"option": "call", "spot": 100, "strike": 105, "rate": 0.03, "maturity": 1, "samples": 20_000, "seed": 1}
+field = numpy.random.default_rng(1).normal(size=(90, 130))
+JOBS = {
+    "european": lambda hub, **where: hub.monte_carlo("european", volatility=0.2, quantiles=[0.99], **CALL, **where),
+    "heston": lambda hub, **where: hub.monte_carlo(
+        "heston", v0=0.04, kappa=2, theta=0.04, xi=0.3, rho=-0.7, **CALL, **where
+    ),
+    "gemm": lambda hub, **where: hub.matmul(field, field.T, **where),
+    "cholesky": lambda hub, **where: hub.submit_job("blas", op="cholesky", A=numpy.cov(field), **where),
+    "climate_pca": lambda hub, **where: hub.eof(field, modes=4, **where),
+    "cat_model": lambda hub, **where: hub.cat_model(
+        DEMO / "storm.csv", DEMO / "towns.csv", members=20, years_simulated=1000, **where
+    ),
+}
+
+
+def digests(hub, **where):
+    jobs = {name: start(hub, verify="none", **where) for name, start in JOBS.items()}
+    return {name: job.wait(600).status()["result"]["digest"] for name, job in jobs.items()}
+
+
+with forge_hub.local() as hub, tempfile.TemporaryDirectory() as folder:
+    native = digests(hub)
+    provider = hub.request("POST", "/v1/providers", {"name": "other"})["id"]
+    token = hub.request("POST", "/v1/agents/enrolments", {"provider": provider, "anchor": True})["token"]
+    command = [*sys.argv[1:], "agent", "run", f"--data={folder}/agent", f"--token={token}", "--region=other"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as agent:
+        try:
+            assert agent.stdout.readline(), "the agent did not start"
+            other = digests(hub, regions="other")
+        finally:
+            agent.kill()
+for name in JOBS:
+    print("ok" if other[name] == native[name] else "FAIL", name, other[name])
+sys.exit(other != native)

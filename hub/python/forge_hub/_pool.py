@@ -1,0 +1,424 @@
+"""An executor's queue of calls, a thread that adds them to an open job, and one that reads its values.
+
+As in a process pool, a call waits on this side until a worker is about to be free. So cancelling it needs no network
+and cannot come too late, and a future is *running* from the moment at which its call is released.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import itertools
+import logging
+import os
+import struct
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from concurrent.futures.process import BrokenProcessPool
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from . import _environment, _options
+from ._calls import Caller, Sender
+from ._job import Job
+from ._pickling import Packed, Script
+from ._progress import Watch
+from ._transport import Transport
+from ._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
+from .errors import ConflictError, ForgeError, NotFoundError, warn
+
+BATCH_SIZE = 100
+#: Calls of a quick function are released ahead: as many as have finished in this time plus this many round trips.
+HORIZON_SECONDS = 0.2
+HORIZON_ROUND_TRIPS = 16
+RELEASED_AHEAD_MAX = 16_384
+NAMES_MAX = 64
+#: How long the hub may be out of reach. It recognises a repeated request for a day.
+OUTAGE_SECONDS_MAX = 20 * 3600
+#: How long the hub gets to close or cancel the job.
+FINISH_SECONDS = 5
+RESIZE_SECONDS = 10
+#: While a full job finishes next to its successor, they are polled round robin.
+ROUND_ROBIN_SECONDS = 0.02
+#: The limits that a second job would start again.
+_TOTALS = frozenset({"max_credits", "max_failures", "deadline"})
+
+#: The pools whose threads are running.
+_active: set[Pool] = set()
+_is_exiting = False
+
+
+def _finish_all() -> None:
+    global _is_exiting
+    _is_exiting = True
+    close_all(None, abort=False)
+
+
+# Like `concurrent.futures`, and ahead of it, since uploads use its threads. `atexit` would be too late for both.
+threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_active.clear)
+
+
+def close_all(transport: Transport | None, abort: bool) -> None:
+    """Shut down the pools of one client, or of all."""
+    for pool in list(_active):
+        if transport in (None, pool.caller._transport):
+            if abort:
+                pool.abort(BrokenProcessPool("the client was closed"))
+            pool.close()
+            pool.join()
+
+
+def slots(caller: Caller) -> int:
+    """Return how many calls with these options the cluster can run at once, or 1 if none."""
+    nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
+    spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
+    plan = caller._transport.json(
+        "POST", "/v1/plans", body=_options.submission("python", spec, caller._options | {"after": None})
+    )
+    return max(1, int(plan["capacity"]["slots"]))
+
+
+class _Call(NamedTuple):
+    future: Future[Any]
+    name: str
+    script: Script
+    packed: Packed
+
+    def unfinished_jobs(self) -> list[Job[Any]]:
+        """Return the jobs among its arguments whose end the hub has not reported yet."""
+        jobs = (job for packed in (self.packed, *self.script.definitions) for job in packed.jobs.values())
+        return [job for job in jobs if not job._status.get("ended_at")]
+
+
+@dataclass(eq=False)
+class _Open:
+    job: PythonJob[Any]
+    reader: Reader
+    watch: Watch
+    has_packages: bool
+    #: Those that have no outcome yet, by task.
+    futures: dict[int, Future[Any]] = field(default_factory=dict)
+
+
+class Pool:
+    """Runs calls on at most `max_workers` workers, or else on all of the cluster.
+
+    A pool `is_for_joblib` if it should behave like loky: it copies the script's globals with each call unless it has
+    an initializer, shares workers with the pools that have the same one, and leaves it to joblib to hold calls back.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        max_workers: int | None,
+        initializer: Callable[..., object] | None,
+        initargs: tuple[Any, ...],
+        is_for_joblib: bool = False,
+    ) -> None:
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        for name, fix in {"open": "its job is always open", "max_concurrency": "limit the number of workers"}.items():
+            if name in caller._options:
+                raise TypeError(f"`{name}` does not apply to an executor; {fix}")
+        if caller._pin and caller._packages is None and _TOTALS & caller._options.keys():
+            caller._packages = []  # A job cannot begin to need packages, and this one has to last.
+        self.caller, self._max_workers, self._is_for_joblib = caller, max_workers, is_for_joblib
+        self.size, self._sized_at = max_workers or slots(caller), time.monotonic()
+        #: Why no call can run any more.
+        self.broken: BaseException | None = None
+        self.sender = Sender(caller, caller._transport.patient(OUTAGE_SECONDS_MAX, self._check), os.urandom(16).hex())
+        self._initializer = initializer and functools.partial(initializer, *initargs)
+        self.sender.has_initializer, self.sender.inherits_settings = initializer is not None, not is_for_joblib
+        self.renew_script()
+        if is_for_joblib:
+            self.sender.pool = self.sender.script.definitions[0].digest if initializer else "joblib"
+        self._packing = threading.RLock()
+        # Futures run callbacks, which may submit calls, so none is completed while this is held.
+        self._lock = threading.Condition()
+        self._waiting: OrderedDict[Future[Any], _Call] = OrderedDict()
+        self._unsent: list[_Call] = []
+        #: The calls whose arguments include jobs that may not have finished. An open job cannot gain dependencies.
+        self._blocked: dict[Future[Any], _Call] = {}
+        self._unblocked_at = 0.0
+        #: With the name of each one's function.
+        self._running: dict[Future[Any], str] = {}
+        self._finished_names: deque[str] = deque(maxlen=NAMES_MAX)
+        self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
+        #: The last one is open. Any others are full, and still have calls.
+        self._jobs: list[_Open] = []
+        self._job_count = 0
+        self._is_sending = self._is_closed = self._has_warned = False
+        self._threads = [
+            threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
+            for work in (self._send_all, self._read_all)
+        ]
+
+    def renew_script(self) -> None:
+        """Have the next calls see the script's globals as they are now."""
+        script = self.sender.new_script(shares_globals=self.sender.has_initializer or not self._is_for_joblib)
+        if self._initializer:
+            script.define(self._initializer)
+        self.sender.script = script
+
+    def horizon(self) -> float:
+        """Return how many seconds of work keep a worker busy while its next calls are on their way."""
+        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender._transport.delay, 1)
+
+    def submit(
+        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], seen: Any = None
+    ) -> Future[Any]:
+        """Copy a call and queue it, without using the network. See `Sender.pack`."""
+        self._check_accepting()
+        future: Future[Any] = Future()
+        try:
+            with self._packing:
+                if not self.sender.script.is_intact:
+                    self.renew_script()
+                if not self._has_warned and (changed := self.sender.script.reassigned()):
+                    self._has_warned = True
+                    warn(f"`{changed}` has changed, but this executor's workers keep their own; pass it as an argument")
+                packed = self.sender.pack(function, args, kwargs, "the call", seen)
+                assert isinstance(packed, Packed)
+                call = _Call(future, name, self.sender.script, packed)
+        except ForgeError as error:
+            future.set_exception(error)
+            return future
+        future.add_done_callback(self._forget)
+        with self._lock:
+            self._check_accepting()
+            if self._threads[0].ident is None:
+                _active.add(self)
+                for thread in self._threads:
+                    thread.start()
+            if call.unfinished_jobs():
+                self._blocked[future] = call
+                self._lock.notify_all()
+            else:
+                self._waiting[future] = call
+            self._release()
+        return future
+
+    def close(self, cancel: bool = False) -> None:
+        """Accept no more calls, and with `cancel`, drop those that have not started."""
+        with self._lock:
+            self._is_closed = True
+            waiting = [*self._waiting, *self._blocked] if cancel else []
+            self._lock.notify_all()
+        for future in waiting:
+            future.cancel()
+
+    def abort(self, error: BaseException) -> None:
+        """Fail all futures, and have the job cancelled."""
+        with self._lock:
+            self.broken = self.broken or error
+            futures = [
+                *self._running,
+                *(future for future in (*self._waiting, *self._blocked) if future.set_running_or_notify_cancel()),
+            ]
+            self._running.clear()
+            self._waiting.clear()
+            self._blocked.clear()
+            self._lock.notify_all()
+        for future in futures:
+            future.set_exception(error)
+
+    def join(self) -> None:
+        """Wait for the end of a pool that has been closed or aborted. Ctrl-C aborts it."""
+        if self._threads[0].ident is None or threading.current_thread() in self._threads:
+            return
+        try:
+            with self._lock:
+                while not self._lock.wait_for(self._has_ended, REFRESH_SECONDS):
+                    pass  # On Windows, Ctrl-C does not interrupt a wait.
+        except KeyboardInterrupt:
+            self.abort(BrokenProcessPool("the executor was interrupted"))
+            raise
+        finally:
+            for thread in self._threads:
+                thread.join(FINISH_SECONDS if self.broken else None)
+
+    def _check(self) -> None:
+        if self.broken:
+            raise BrokenProcessPool(f"the executor cannot be used any more: {self.broken}") from self.broken
+
+    def _check_accepting(self) -> None:
+        self._check()
+        if self._is_closed or _is_exiting:
+            raise RuntimeError(f"cannot schedule new futures after {'interpreter ' * _is_exiting}shutdown")
+
+    def _has_ended(self) -> bool:
+        return self.broken is not None or (self._is_closed and not (self._waiting or self._blocked or self._running))
+
+    def _forget(self, future: Future[Any]) -> None:
+        with self._lock:
+            if self._waiting.pop(future, None) or self._blocked.pop(future, None):
+                # Until then, `wait` and `as_completed` do not count a cancelled future as done.
+                future.set_running_or_notify_cancel()
+                self._lock.notify_all()
+
+    def _release(self) -> None:
+        oldest = time.monotonic() - self.horizon()
+        while self._finish_times and self._finish_times[0] < oldest:
+            self._finish_times.popleft()
+        window = max(self.size, RELEASED_AHEAD_MAX if self._is_for_joblib else len(self._finish_times))
+        while self._waiting and len(self._running) < window:
+            future, call = next(iter(self._waiting.items()))
+            if not (len(self._running) < self.size or call.name in self._finished_names or self._is_for_joblib):
+                return
+            del self._waiting[future]
+            if future.set_running_or_notify_cancel():
+                self._running[future] = call.name
+                self._unsent.append(call)
+            self._lock.notify_all()
+
+    def _complete(self, outcomes: list[tuple[Future[Any], Outcome]]) -> None:
+        with self._lock:
+            outcomes[:] = [each for each in reversed(outcomes) if each[0] in self._running]
+            self._finished_names.extend(self._running.pop(future) for future, _ in outcomes)
+            self._finish_times.extend([time.monotonic()] * len(outcomes))
+            self._release()
+            self._lock.notify_all()
+        while outcomes:
+            _settle(*outcomes.pop())
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except BaseException as error:
+            self.abort(error)
+
+    def _room(self) -> int:
+        """Return how many calls can be sent. The hub limits the workers of each job, but not those of two together."""
+        if self._max_workers and any(each.futures for each in self._jobs[:-1]):
+            return max(0, self._max_workers - sum(len(each.futures) for each in self._jobs))
+        return RELEASED_AHEAD_MAX
+
+    def _send_all(self) -> None:
+        try:
+            for job in _options._list(self.caller._options.get("after", ())):
+                self._look_up(getattr(job, "id", job)).wait(progress=False)
+            while self._send_next():
+                pass
+        except BaseException as error:
+            self.abort(error)
+        finally:
+            action, deadline = "cancel" if self.broken else "close", time.monotonic() + FINISH_SECONDS
+            for each in list(self._jobs):
+                with contextlib.suppress(ForgeError, TimeoutError):
+                    self.caller._transport.request("POST", f"{each.job._path}/{action}", body={}, deadline=deadline)
+            _active.discard(self)
+
+    def _send_next(self) -> bool:
+        self._unblock()
+        with self._lock:
+            if not (self._has_ended() or (self._unsent and self._room())):
+                self._lock.wait(HORIZON_SECONDS if self._blocked else None)
+            if self._has_ended():
+                return False
+            alike = itertools.groupby(self._unsent[: self._room()], lambda call: (call.script, call.packed.jobs))
+            calls = list(next(alike, (None, ()))[1])
+            del self._unsent[: len(calls)]
+        if not calls:
+            return True
+        try:
+            self._is_sending = True
+            self._send(calls)
+        except (ForgeError, OSError) as error:
+            self._complete([(call.future, Outcome(0, error, True)) for call in calls])
+        finally:
+            with self._lock:
+                self._is_sending = False
+                self._lock.notify_all()
+        return True
+
+    def _look_up(self, job: str) -> Job[Any]:
+        return Job(self.sender._transport, self.sender._transport.json("GET", f"/v1/jobs/{job}"))
+
+    def _unblock(self) -> None:
+        if not self._blocked or time.monotonic() < self._unblocked_at + HORIZON_SECONDS:
+            return
+        with self._lock:
+            blocked, gone = list(self._blocked.values()), set()
+        for job in {job for call in blocked for job in call.unfinished_jobs()}:
+            try:
+                job._status = self._look_up(job.id)._status
+            except NotFoundError:
+                gone.add(job)  # The hub will reject the call.
+        with self._lock:
+            for call in blocked:
+                if gone.issuperset(call.unfinished_jobs()) and call.future in self._blocked:
+                    self._waiting[call.future] = self._blocked.pop(call.future)
+            self._release()
+        self._unblocked_at = time.monotonic()
+
+    def _send(self, calls: list[_Call]) -> None:
+        name, script, items = calls[0].name, calls[0].script, [call.packed for call in calls]
+        last, has_packages = self._jobs[-1] if self._jobs else None, "packages" in self.sender.environment()
+        if last and last.has_packages == has_packages:
+            try:
+                tasks = self.sender.add(last.job, name, script, items)
+            except (ConflictError, NotFoundError) as error:
+                if last.job.done():
+                    return self.abort(last.job._error() if last.job.state != "succeeded" else error)
+                if error.code != "invalid-transition" or _TOTALS & self.caller._options.keys():
+                    raise
+            else:
+                with self._lock:
+                    last.futures.update(zip(tasks, (call.future for call in calls), strict=True))
+                return
+        # The first job, or the successor of one that is full. Only its first call is sure to have a worker to spare.
+        with self._lock:
+            self._is_sending = False
+            self._lock.notify_all()
+            if last and (limit := self._max_workers):
+                self._lock.wait_for(lambda: self.broken or sum(len(each.futures) for each in self._jobs) < limit)
+                calls, items, self._unsent[:0] = calls[:1], items[:1], calls[1:]
+        seed = self.caller._options.get("seed", 0) + self._job_count
+        job = self.sender.start(
+            name, script, items, BATCH_SIZE, open=True, max_concurrency=self._max_workers, seed=seed
+        )
+        opened = _Open(
+            job, Reader(job), Watch(job.id, None, False), has_packages, dict(enumerate(call.future for call in calls))
+        )
+        with self._lock:
+            self._jobs, self._job_count = [*(each for each in self._jobs if each.futures), opened], self._job_count + 1
+        if last:
+            with contextlib.suppress(ForgeError):
+                last.job.close()
+
+    def _read_all(self) -> None:
+        while True:
+            with self._lock:
+                self._lock.wait_for(lambda: self._has_ended() or any(each.futures for each in self._jobs))
+                if self._has_ended():
+                    return
+                busy = [each for each in self._jobs if each.futures]
+            for each in busy:
+                self._complete(self._read(each, REFRESH_SECONDS if busy == self._jobs[-1:] else ROUND_ROBIN_SECONDS))
+            if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
+                with contextlib.suppress(ForgeError):
+                    self.size = slots(self.caller)
+                self._sized_at = time.monotonic()
+
+    def _read(self, source: _Open, wait: float) -> list[tuple[Future[Any], Outcome]]:
+        if source.reader.has_ended:
+            raise source.reader.job_error or BrokenProcessPool(f"job {source.job.id} has ended")
+        outcomes = source.reader.read(source.watch, wait)
+        for _, error, has_failed in outcomes:
+            if has_failed and getattr(error, "forge_is_fatal", False):
+                logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
+                raise error
+        with self._lock:
+            # A value can overtake the response that says which call it belongs to.
+            self._lock.wait_for(lambda: not self._is_sending or all(each.item in source.futures for each in outcomes))
+            return [(source.futures.pop(each.item), each) for each in outcomes if each.item in source.futures]
+
+
+def _settle(future: Future[Any], outcome: Outcome) -> None:
+    (future.set_exception if outcome.has_failed else future.set_result)(outcome.value)

@@ -1,0 +1,155 @@
+"""Uploads packed calls, and builds the parts of a spec that refer to them."""
+
+from __future__ import annotations
+
+import array
+import base64
+import json
+import pickle
+import time
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from . import _blobs, _inputs, _remote
+from ._pickling import Packed
+from ._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
+from ._transport import Transport
+
+#: A call: its arguments if they are all scalars, or else its pickle.
+Item = tuple[Any, ...] | Packed
+
+#: The file that says what a worker inherits, and which pool it belongs to.
+CONTEXT_PATH = ".forge/context.json"
+INLINE_BYTES_MAX = 8 << 10
+#: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
+OWN_BLOB_BYTES_MIN = 1 << 20
+#: The digests have to fit into the spec.
+OBJECTS_MAX = 256
+#: How many uploaded pieces a job remembers.
+PLACES_MAX = 65_536
+#: How many uploaded sets of modules a client remembers, and for how long it trusts the hub to keep them.
+MODULE_SETS_MAX = 8
+MODULES_KEPT_SECONDS = 60
+
+#: The digest of each manifest, and when it was uploaded.
+_manifests: weakref.WeakKeyDictionary[Transport, dict[object, tuple[str, float]]] = weakref.WeakKeyDictionary()
+
+
+class Shipper:
+    """Uploads for one job, and remembers what that has. If it `is_open`, later calls may need any large piece again."""
+
+    def __init__(self, transport: Transport, is_open: bool) -> None:
+        self._transport, self._is_open = transport, is_open
+        #: The blob and the offset of each piece, by digest.
+        self._places: dict[str, tuple[str, int]] = {}
+
+    def forget(self) -> None:
+        """Assume that the hub has nothing."""
+        self._places.clear()
+        _manifests.pop(self._transport, None)
+
+    def calls(
+        self, head: Packed | None, script: Sequence[Packed], items: Sequence[Item], **settings: bool
+    ) -> dict[str, Any]:
+        """Return `function`, `items`, `objects` and `argument_jobs`. Each item's pickle continues that of `head`."""
+        common, own = [*script, *filter(None, [head])], [item for item in items if isinstance(item, Packed)]
+        refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
+        may_recur = self._is_open or len(items) == 1
+        shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
+        places = self._place(_pieces([*common, *refs.values()]) + shared)
+
+        def locate(parts: list[Part], inline: type) -> list[_remote.Part]:
+            return [_locate(part, places, inline) if isinstance(part, Span) else part for part in parts]
+
+        def envelope(packed: Packed, inline: type = bytes) -> _remote.Envelope:
+            return locate(packed.stream, bytes), locate(packed.buffers, inline)
+
+        arguments = settings | {
+            "head": head and envelope(head),
+            "script": [(each.digest, envelope(each)) for each in script],
+            "shared": {key: envelope(each) for key, each in refs.items()},
+        }
+        # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
+        function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
+        pickles, index = File(), array.array("Q", [len(items), 0])
+        for item in items:
+            if isinstance(item, Packed):
+                files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
+                # An item is loaded for just one call, whose arrays can thus use its buffers.
+                pickle.dump([envelope(item, bytearray), files], pickles, 5)
+            else:
+                pickle.dump(item, pickles, 5)
+            index.append(len(pickles))
+        return {
+            "function": self._source([function], "function"),
+            "items": self._source([index.tobytes(), pickles], "items"),
+            "objects": sorted({blob for blob, _ in places.values()}),
+            "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
+        }
+
+    def _place(self, pieces: Iterable[Piece]) -> dict[str, tuple[str, int]]:
+        places, blobs, alone, packed = {}, set[str](), [], []
+        for piece in sorted({piece.digest: piece for piece in pieces}.values(), key=len, reverse=True):
+            known = self._places.get(piece.digest)
+            if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
+                places[piece.digest] = known
+            elif len(piece) >= OWN_BLOB_BYTES_MIN and len(blobs) < OBJECTS_MAX:
+                places[piece.digest] = (piece.digest, 0)
+                alone.append(piece)
+            else:
+                packed.append(piece)
+                continue
+            blobs.add(places[piece.digest][0])
+        _blobs.in_parallel(lambda piece: _blobs.upload(self._transport, [piece], "argument", piece.digest), alone)
+        pack, offset = _blobs.upload(self._transport, packed, "arguments") if packed else "", 0
+        for piece in packed:
+            places[piece.digest], offset = (pack, offset), offset + len(piece)
+        if len(self._places) > PLACES_MAX:
+            self._places.clear()
+        self._places |= places
+        return places
+
+    def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
+        if sum(map(len, parts)) <= INLINE_BYTES_MAX:
+            return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
+        if (digest := _blobs.digest_of(*parts)) not in self._places:
+            self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
+        return digest
+
+    def manifest(self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]]) -> str:
+        """Upload modules, unless that was done a moment ago, and return the digest of a manifest that adds `inputs`."""
+        known, key = _manifests.setdefault(self._transport, {}), (tuple(modules.items()), json.dumps(inputs))
+        digest, uploaded = known.get(key, ("", -float("inf")))
+        if time.time() - uploaded > MODULES_KEPT_SECONDS:
+            # The context differs between executors, which should not make them upload all modules again.
+            code = {path: contents for path, contents in modules.items() if path != CONTEXT_PATH}
+            packs = [code, {CONTEXT_PATH: modules[CONTEXT_PATH]}]
+            first, second = _blobs.in_parallel(
+                lambda files: _inputs.upload_pack(self._transport, files, "modules"), packs
+            )
+            entries = [*first, *second, *(entry for entry in inputs if entry["path"] not in modules)]
+            digest = _blobs.upload(self._transport, [json.dumps(entries).encode()], "modules.json")
+            if len(known) >= MODULE_SETS_MAX:
+                known.clear()
+            known[key] = (digest, time.time())
+        return digest
+
+
+def _pieces(packs: Iterable[Packed]) -> list[Piece]:
+    """Return the pieces that are large enough to be shared."""
+    lists = (
+        parts for packed in packs for parts in (packed.stream, packed.buffers, *(file[2] for file in packed.files))
+    )
+    return [
+        part.piece
+        for parts in lists
+        for part in parts
+        if isinstance(part, Span) and len(part.piece) >= SHARED_BYTES_MIN
+    ]
+
+
+def _locate(span: Span, places: Mapping[str, tuple[str, int]], inline: type) -> _remote.Part:
+    if place := places.get(span.piece.digest):
+        return place[0], place[1] + span.start, span.end - span.start
+    return inline(span.piece[span.start : span.end])  # type: ignore[no-any-return]

@@ -1,0 +1,57 @@
+"""Starts Snakemake on an agent. This file travels with the task, followed by a call of `main`.
+
+The Snakefile is read again there, among other files, so its globs and checkpoints would give other results. The values
+that the client has worked out therefore replace them. An ellipsis stands for a value that could not be sent.
+"""
+
+import collections  # noqa: F401  The call of `main` uses it.
+import os
+import pathlib  # noqa: F401
+import sys
+from typing import Any
+
+import snakemake.cli
+from snakemake import rules
+from snakemake.io import IOFile, is_flagged
+
+
+def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
+    """`jobs` has the values of each job, by its rule's name and its sorted wildcards."""
+    # Snakemake runs a script with its own interpreter, which may not be that of the rule's environment.
+    own = os.path.join(os.environ.get("CONDA_PREFIX", ""), "bin", "python")
+    sys.executable = own if has_conda and os.path.exists(own) else sys.executable
+    for part in ("input", "output", "log", "params"):
+        _override(part, jobs)
+    snakemake.cli.main()
+
+
+def _override(part: str, jobs: dict[Any, dict[str, Any]]) -> None:
+    original = getattr(rules.Rule, f"expand_{part}")
+    kind = {"input": rules.InputFiles, "output": rules.OutputFiles, "log": rules.Log, "params": rules.Params}[part]
+
+    def expand(rule: Any, wildcards: dict[str, str], *args: Any, **kwargs: Any) -> Any:
+        if not (job := jobs.get((rule.name, *sorted(wildcards.items())))):
+            return original(rule, wildcards, *args, **kwargs)
+        rule.shadow_depth = None  # The task's folder serves that purpose.
+        rule.run_func.__globals__.update(job["globals"])
+        values, names = job[part]
+        try:
+            own = original(rule, wildcards, *args, **kwargs)
+        except Exception:
+            if ... in values:
+                raise
+            own = []
+        own = own[0] if isinstance(own, tuple) else own
+        if part == "params":
+            items = kind(own[at] if value is ... else value for at, value in enumerate(values))
+        else:
+            flagged = {str(file): file for file in own}
+            sources = (file for file in own if is_flagged(file, "sourcecache_entry"))
+            items = kind(next(sources) if path is ... else flagged.get(path, IOFile(path, rule)) for path in values)
+        items._take_names(names)
+        if part in ("log", "params"):
+            return items if part == "log" else (items, [])
+        patterns = {file: file for file in items}
+        return (items, patterns) if part == "output" else (items, patterns, {}, False)
+
+    setattr(rules.Rule, f"expand_{part}", expand)

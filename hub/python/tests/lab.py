@@ -1,0 +1,122 @@
+"""A team's hub, and the images, packages and servers that its jobs use."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from cluster import wait_until
+
+import forge_hub
+from forge_hub import _program
+
+
+class Lab(contextlib.ExitStack):
+    """A hub from `forge hub start` with one agent, which is started after the words in `wrapper`."""
+
+    def __init__(self, folder: Path, wrapper: str = "") -> None:
+        super().__init__()
+        programs = [os.path.dirname(_program.find()), os.path.dirname(sys.executable), os.environ["PATH"]]
+        self.folder, self.log = folder, folder / "log"
+        self.variables = _program.environment(str(folder / "config")) | {
+            "PATH": ":".join([*programs, f"{programs[0]}/../tools"]),
+            "FORGE": _program.find(),
+            "XDG_DATA_HOME": str(folder / "data"),
+            "XDG_CACHE_HOME": str(folder / "cache"),
+        }
+        line = json.loads(self.start("forge hub start --listen 127.0.0.1:0 -o json").readline())["agent_command"]
+        assert self.start(f"{wrapper} env {line} --data {folder}/agent --slots 2 --allow-unconfined").readline()
+        self.variables["PYTHONPATH"] = str(Path(forge_hub.__file__).parent.parent)
+        self.software: list[str] = json.loads(self.sh("forge agents -o json"))["data"][0]["software"]
+
+    def start(self, line: str) -> io.BufferedReader:
+        """Start a server, and return its stdout."""
+        with self.log.open("ab") as log:
+            self.last = subprocess.Popen(
+                f"exec {line}", shell=True, env=self.variables, stdout=subprocess.PIPE, stderr=log, cwd=self.folder
+            )
+        self.callback(self.enter_context(self.last).kill)
+        return self.last.stdout
+
+    def sh(self, line: str, code: int = 0) -> str:
+        """Run a line in the current folder. Return its stdout, or its stderr if it is expected to fail."""
+        done = subprocess.run(["bash", "-ec", line], env=self.variables, capture_output=True, text=True, input="")
+        assert done.returncode == code, done.stderr[-4000:]
+        return done.stderr if code else done.stdout
+
+    def push(self, archive: str) -> str:
+        """Start Docker's registry, push an image to it, and return the image's name."""
+        (port,) = free_ports(1)
+        storage = {"filesystem": {"rootdirectory": str(self.folder / "registry")}}
+        settings = {"version": 0.1, "storage": storage, "http": {"addr": f"127.0.0.1:{port}"}}
+        (self.folder / "registry.yml").write_text(json.dumps(settings))
+        self.start("docker-registry serve registry.yml >&2")
+        wait_until(lambda: f"listening on 127.0.0.1:{port}" in self.log.read_text())
+        name = f"127.0.0.1:{port}/lab/tools:1"
+        self.sh(f"skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:{archive} docker://{name}")
+        return name
+
+
+def free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def tar(members: Mapping[str, bytes | str], mode: str = "w") -> bytes:
+    """Return an archive of executable files. A string is the target of a symbolic link."""
+    with tarfile.open(fileobj=(buffer := io.BytesIO()), mode=mode) as archive:
+        for name, contents in members.items():
+            (entry := tarfile.TarInfo(name)).mode = 0o755
+            if isinstance(contents, str):
+                entry.type, entry.linkname, contents = tarfile.SYMTYPE, contents, b""
+            entry.size = len(contents)
+            archive.addfile(entry, io.BytesIO(contents))
+    return buffer.getvalue()
+
+
+def programs(names: str) -> dict[str, bytes]:
+    """Return a layer with some of this machine's programs, and their libraries."""
+    found = {f"bin/{name}": shutil.which(name) for name in names.split()}
+    libraries = re.findall(r"(/\S+) \(0x", subprocess.check_output(["ldd", *found.values()], text=True))
+    # The C library loads this one when a thread exits.
+    libraries += [path.replace("libc.so.6", "libgcc_s.so.1") for path in libraries]
+    return {name: Path(path).read_bytes() for name, path in (found | {path[1:]: path for path in libraries}).items()}
+
+
+def image(path: str, *layers: Mapping[str, bytes | str], architecture: str = "") -> str:
+    """Write an image in the format of `docker save`, with Bash and a few tools below `layers`."""
+    base = programs("bash cat cp ls mkdir true") | {"bin/sh": "bash"}
+    archives = {f"{number}.tar": tar(layer) for number, layer in enumerate([base, *layers])}
+    config = {
+        "architecture": architecture or {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
+        "os": "linux",
+        "config": {"Env": ["PATH=/opt/bin:/bin", "GREETING=hello"], "Entrypoint": ["false"]},
+        "rootfs": {
+            "type": "layers",
+            "diff_ids": [f"sha256:{hashlib.sha256(a).hexdigest()}" for a in archives.values()],
+        },
+    }
+    documents = {"config.json": config, "manifest.json": [{"Config": "config.json", "Layers": list(archives)}]}
+    Path(path).write_bytes(tar(archives | {name: json.dumps(value).encode() for name, value in documents.items()}))
+    return path
+
+
+def package(name: str, files: Mapping[str, bytes]) -> str:
+    """Write a conda package in the current folder, and return the name of an explicit list that has only that."""
+    index = {"name": name, "version": "1", "build": "0", "build_number": 0, "subdir": "noarch"}
+    metadata = {"info/index.json": json.dumps(index).encode(), "info/files": "\n".join(files).encode()}
+    (path := Path(f"channel/noarch/{name}-1-0.tar.bz2").absolute()).parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(tar(metadata | files, "w:bz2"))
+    Path(f"{name}.txt").write_text(f"@EXPLICIT\n{path.as_uri()}\n")
+    return f"{name}.txt"

@@ -1,0 +1,42 @@
+"""Puts a local hub in the place of the pool that PEER names, also in the interpreters that its tests start."""
+
+import functools
+import os
+import types
+
+
+@functools.cache
+def hub():
+    import forge_hub
+
+    return forge_hub.local(slots=5)
+
+
+if "FORGE_JOB" in os.environ:
+    pass  # This is one of our workers.
+elif os.environ.get("PEER") == "cpython":
+    import concurrent.futures
+
+    class ProcessPoolExecutor:
+        def __new__(cls, max_workers=None, mp_context=None, **options):
+            return hub().executor(max_workers, **options)
+
+    concurrent.futures.ProcessPoolExecutor = ProcessPoolExecutor
+elif os.environ.get("PEER") == "joblib":
+    import joblib
+
+    from forge_hub._joblib import Backend
+
+    class LokyBackend(Backend):
+        default_n_jobs = 1  # Ours is -1, like Dask's, but then ours is never the default backend.
+
+        def __init__(self, **options):
+            super().__init__(hub(), **options)
+
+        def _open(self):
+            super()._open()
+            # `Parallel` reaches into the pool of any backend of this class.
+            self._workers._temp_folder_manager = types.SimpleNamespace(set_current_context=lambda context: None)
+
+    joblib.parallel.LokyBackend = joblib._parallel_backends.LokyBackend = LokyBackend
+    joblib.register_parallel_backend("loky", LokyBackend)

@@ -1,0 +1,136 @@
+"""The files of functions: the user's own with `local()`, and `inputs` and `outputs` on a cluster."""
+
+from __future__ import annotations
+
+import glob
+import importlib
+import json
+import os
+from pathlib import Path
+
+import numpy
+import pytest
+
+from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError, _saving
+
+pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data/empty").mkdir(parents=True)
+    for name, size in {"a": 0, "b": 2, "c": 1_500_000}.items():
+        Path(f"data/{name}.txt").write_text(name * size)
+
+
+def test_local_calls_follow_this_process(host: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def look() -> object:
+        return os.getcwd(), os.getuid(), *map(os.getenv, ["MODE", "HOME", "TMPDIR", "PATH"])
+
+    assert host.submit(look).result() == look()
+    monkeypatch.chdir("data")
+    monkeypatch.setenv("MODE", "late")
+    assert host.submit(look).result() == look()
+    assert host.map(os.getenv, ["MODE"], env={"MODE": "own"}) == ["own"]
+
+
+def test_local_module_stays_in_place_and_an_edit_arrives(host: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(os.getcwd())
+
+    def read() -> object:
+        import in_place
+
+        return in_place.__file__, in_place.RATE
+
+    for rate in (1, 22):
+        Path("in_place.py").write_text(f"RATE = {rate}")
+        importlib.invalidate_caches()
+        assert host.submit(read).result() == (os.path.abspath("in_place.py"), rate)
+
+
+def test_local_calls_change_their_files_in_place(host: Client) -> None:
+    host.map(os.rename, ["data/b.txt"], ["moved/b.txt"], inputs="data", outputs="moved/*")
+    assert glob.glob("*/b.txt") == ["moved/b.txt"]
+
+
+def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
+    def double(name: str) -> object:
+        Path(f"data/{name}.out").write_text(2 * Path(f"data/{name}.txt").read_text())
+        return glob.glob("data/*.out"), os.listdir("data/empty")
+
+    job = hub.map_async(double, "abc", inputs="data", outputs="data/*.out")
+    assert job.result() == [([f"data/{name}.out"], []) for name in "abc"]
+    assert [os.path.getsize(f"data/{name}.out") for name in "abc"] == [0, 4, 3_000_000]
+    assert (job.save("saved") / "1/data/b.out").read_text() == "bbbb"
+    Path("saved/1/data/b.out").write_text("mine")
+    with pytest.raises(ConflictError, match="other contents"):
+        job.save("saved")
+    with pytest.raises(InvalidRequestError, match="both an input and an output"):
+        hub.map(double, "a", inputs="data", outputs="data/*.out")
+
+
+def test_absolute_path_of_an_input_leads_to_it(hub: Client) -> None:
+    assert hub.map(os.listdir, [Path("data").absolute()], inputs="data/b.txt") == [["b.txt"]]
+
+
+def test_small_outputs_are_downloaded_together(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(_saving._blobs, "_get")
+    hub.map(lambda count: [Path(f"out/{n}").write_text(str(n) * n) for n in range(count)], [200], outputs="out/*")
+    assert all(Path(f"out/{n}").read_text() == str(n) * n for n in range(200))
+
+
+def test_call_gets_only_the_files_that_it_selects(hub: Client) -> None:
+    paths = sorted(Path("data").glob("*.txt"))
+    values = hub.map(lambda path: (os.listdir("data"), path.read_text()), paths, inputs=lambda path: path)
+    assert values == [([path.name], path.read_text()) for path in paths]
+
+
+def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
+    def write(name: str) -> None:
+        os.mkdir("out")
+        Path("out", name).write_text(name)
+        Path("out", f"{name}.link").symlink_to(name)
+
+    with hub.executor(1, outputs="out") as pool:
+        for name in "xy":
+            pool.submit(write, name).result()
+            assert Path("out", f"{name}.link").read_text() == name
+
+
+def test_output_that_is_missing_or_leads_outside_fails_its_call(hub: Client) -> None:
+    errors = hub.map(
+        lambda to: to and os.symlink(to, "out"), ["", "/etc/passwd"], outputs="out", return_exceptions=True
+    )
+    assert [error.code for error in errors if isinstance(error, CallError)] == ["missing_output", "unsafe_output"]
+    with pytest.raises(InvalidRequestError, match="no file matches the input `nothing"):
+        hub.map(abs, [1], inputs="nothing/*")
+    Path("data/empty/planted").symlink_to("../..")
+    for entry in (
+        {"path": "../a", "type": "folder"},
+        {"path": "empty/planted/a", "type": "folder"},
+        {"path": "a", "type": "link", "target": ".git"},
+    ):
+        with pytest.raises((ForgeError, ForgeWarning), match=r"cannot save|not saved"):
+            _saving.save(hub._transport, Path("data"), [(entry["path"], entry | {"digest": None})], replaces=True)
+
+
+def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
+    with pytest.warns(ForgeWarning, match="discarded, such as 'lost.csv'"):
+        hub.submit(lambda: Path("lost.csv").touch()).result()
+    with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
+        hub.map(Path("same").write_text, "xyz", outputs="same")
+    assert Path("same").read_text() == "z"
+    for argument in ("data", ".", "data/*.txt", Path("data").absolute(), {"storage": "sqlite:///data/a.txt"}):
+        with pytest.warns(ForgeWarning, match="add it to `inputs=`") as caught:
+            hub.submit(repr, argument)
+        assert caught[0].filename == __file__
+    with pytest.warns(ForgeWarning, match="data/a.txt"):
+        hub.submit(lambda: os.path.exists("data/a.txt"))
+    hub.submit(repr, {"data": "a/b"})
+
+
+def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FORGE", "missing")
+    folder = (job := hub.matmul([[2.0]], [[3.0]])).save("product")
+    assert numpy.load(folder / "C.npy") == 6 and "C" in json.loads((folder / f"{job.id}.json").read_text())

@@ -1,0 +1,113 @@
+"""The executor plugin: Snakemake's own tests for plugins, and what those leave out."""
+
+import json
+from pathlib import Path
+
+import pytest
+from lab import image, package
+
+tests = pytest.importorskip("snakemake.common.tests")
+
+SNAKEMAKE = "python -m snakemake --executor forge --jobs 4 --default-resources --sdm conda apptainer"
+WORKFLOW = """
+configfile: "config.json"
+rule gather:
+    input: "a b.txt", "parts", "done"
+    output: "all.txt"
+    conda: "tool.yml"
+    script: "scripts/gather.py"
+rule contained:
+    input: config["reference"]
+    output: temp("a b.txt"), directory("parts"), touch("done")
+    container: "tools.tar"
+    threads: 2
+    resources: mem_mb=300, disk_mb=200, runtime=5
+    shell: "mkdir parts; cd parts; cp {input} x; cp x {resources.tmpdir}; echo ${{GREETING}} > ../{output[0]:q}"
+rule broken:
+    output: "half"
+    log: "logs/broken"
+    shell: "echo > {output}; echo why > {log}; false | cat"
+"""
+SCRIPT = """from snakemake.shell import shell
+shell("(cat {snakemake.input[0]:q} parts/x; tool) > {snakemake.output}")"""
+#: An agent has none of the files from which these jobs are worked out.
+DERIVED = """
+workdir: "analysis"
+SAMPLES = glob_wildcards("data/{s}.fq").s
+def parts(_):
+    return expand("{p}.copy", p=sorted(glob_wildcards(checkpoints.split.get().output[0] + "/{p,[a-z]}").p))
+rule report:
+    input: parts=parts
+    output: expand("{s}.txt", s=SAMPLES)
+    params: size=os.path.exists("data") and len(os.listdir("data"))
+    run:
+        for sample, path in zip(SAMPLES, output):
+            shell("echo {sample} {params.size} {input.parts} > {path}")
+checkpoint split:
+    input: "data/a.fq"
+    output: directory("parts")
+    log: "logs"
+    shadow: "minimal"
+    shell: "mkdir -p parts logs; cp {workflow.basedir}/Snakefile parts/x; touch logs/new"
+rule copy:
+    input: "parts/{p}"
+    output: "{p}.copy"
+    shell: "cp {input} {output}"
+rule slow:
+    log: "logs/slow"
+    resources: forge_options="--time-limit 3s"
+    shell: "echo why > {log}; tail -f /dev/null"
+rule hostile:
+    output: "stolen"
+    shell: "cd forge-products; mkdir data; ln -s data 0"
+"""
+
+
+@pytest.mark.usefixtures("lab")
+class TestWorkflows(tests.TestWorkflowsLocalStorageBase):
+    __test__ = True
+
+    def get_executor(self):
+        return "forge"
+
+    def get_executor_settings(self):
+        from snakemake_executor_plugin_forge import ExecutorSettings
+
+        return ExecutorSettings()
+
+    def get_assume_shared_fs(self):
+        return False
+
+
+@pytest.mark.needs("oci", "conda")
+def test_rules_get_their_software_resources_and_files(lab, tmp_path_factory):
+    reference = tmp_path_factory.mktemp("elsewhere") / "ref.fa"
+    config = json.dumps({"reference": str(reference)})
+    Path("scripts").mkdir()
+    for path, text in {
+        "Snakefile": WORKFLOW,
+        "scripts/gather.py": SCRIPT,
+        "config.json": config,
+        reference: "A\n",
+    }.items():
+        Path(path).write_text(text)
+    image("tools.tar"), package("tool", {"bin/tool": b"#!/bin/sh\necho conda"})
+    lab.sh(f"touch tool.yml; mv tool.txt tool.linux-$(uname -m | sed s/x86_//).pin.txt; {SNAKEMAKE}")
+    assert Path("all.txt").read_text() == "hello\nA\nconda\n" and not Path("a b.txt").exists()
+    request = json.loads(lab.sh("forge job show contained -o json"))["request"]
+    reserved = [request["requirements"][name] for name in ("cpus", "mem_bytes_min", "scratch_bytes_min")]
+    assert (reserved, request["spec"]["time_limit"]) == ([2, 300e6, 200e6], "5m")
+    assert "Nothing to be done" in lab.sh(f"{SNAKEMAKE} 2>&1")
+
+    lab.sh(f"{SNAKEMAKE} -- broken", 1)
+    assert Path("logs/broken").read_text() == "why\n" and not Path("half").exists()
+
+
+def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
+    Path("Snakefile").write_text(DERIVED)
+    lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
+    lab.sh(f"{SNAKEMAKE} --keep-going -- slow hostile", 1)
+    assert (
+        lab.sh("cd analysis; echo $(cat a.txt b.txt logs/slow; ls logs)") == "a 2 x.copy b 2 x.copy why new old slow\n"
+    )
+    assert not Path("analysis/stolen").is_symlink()

@@ -1,0 +1,86 @@
+//! Software that travels with a job: a container image or a conda environment.
+//!
+//! The client resolves either to a list of archives, and uploads them like inputs. Agents therefore need neither the network
+//! nor credentials, and all of them run the same bytes.
+
+use super::fields::formatted;
+use crate::fields::{Type, list};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// The code with which an agent fails a task whose software cannot be installed. It would recur on every agent.
+pub const ENVIRONMENT_FAILED: &str = "environment-failed";
+/// Maximum number of layers or packages. Their digests have to fit into a spec.
+pub const ARCHIVES_MAX: usize = 700;
+/// Maximum size of [`Software::config`].
+pub const CONFIG_BYTES_MAX: u64 = 4 << 20;
+/// Maximum length of [`Software::name`].
+pub const NAME_BYTES_MAX: usize = 1024;
+/// The architecture of this build, as OCI names it.
+pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+crate::described! {
+    /// An image or a conda environment that has been resolved.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+    pub struct Software {
+        /// For display: an image's reference and digest, or the conda packages that were asked for.
+        name: String = required(name()),
+        /// Only agents with this processor run the job.
+        architecture: String = required(Type::Enum(&["amd64", "arm64"])),
+        /// An image's OCI configuration, or an explicit conda list with the URL of each archive.
+        config: Digest = required(Type::Blob),
+        /// The layers or the packages, in the order in which they are installed.
+        archives: Vec<Digest> = required(list(Type::Blob, 1..=ARCHIVES_MAX)),
+    }
+}
+
+fn name() -> Type {
+    let accepts = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+    formatted(
+        "1 to 1,024 bytes long, without control characters",
+        "samtools",
+        json!({"minLength": 1, "maxLength": NAME_BYTES_MAX}),
+        accepts,
+    )
+}
+
+impl Software {
+    /// Returns the blobs that it consists of, which identify it.
+    pub fn blobs(&self) -> impl Iterator<Item = Digest> {
+        self.archives.iter().copied().chain([self.config])
+    }
+}
+
+/// How the archives are installed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    Image,
+    Conda,
+}
+
+impl Format {
+    /// Returns what an agent lists among its software if it can install this, such as `oci-amd64`.
+    pub fn capability(self, architecture: &str) -> String {
+        format!("{}-{architecture}", if self == Format::Image { "oci" } else { "conda" })
+    }
+}
+
+/// Describes the agents that have a [`Format::capability`]. Returns `None` for any other software.
+pub fn describe_agent(capability: &str) -> Option<String> {
+    match capability.split_once('-').filter(|(_, architecture)| matches!(*architecture, "amd64" | "arm64"))? {
+        ("oci", architecture) => Some(format!(
+            "an {architecture} agent that may create user namespaces and has no launcher, or use conda packages instead of an image"
+        )),
+        ("conda", architecture) => Some(format!("an {architecture} agent that has micromamba on its PATH")),
+        _ => None,
+    }
+}
+
+/// Returns the URLs in an explicit conda list, each of which may end with `#` and a checksum.
+pub fn package_urls(list: &str) -> impl Iterator<Item = &str> {
+    list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '@']))
+}

@@ -1,0 +1,82 @@
+//! The inputs that differ between tasks, such as `reads/{sample}_R1.fq`.
+
+use super::manifest::{self, InputFile};
+use super::path::PATH_BYTES_MAX;
+use super::template::{Modifier, Part, Source, Template, Unknown, Values};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// The code of the fault for a task input that names no file. A job that has yet to finish may still provide it.
+pub const INPUT_MISSING: &str = "input-missing";
+
+/// A path with placeholders for a task's parameters.
+///
+/// # Examples
+/// ```
+/// use forge_adapters::command::TaskInput;
+///
+/// let index = TaskInput::parse("{bam}.bai", &["bam".into()]).expect("a known parameter");
+/// assert_eq!(index.path(vec!["./out/a.bam".into()]).text, "out/a.bam.bai");
+/// assert!(index.path(vec!["".into()]).is_optional);
+/// ```
+#[derive(Clone, Debug)]
+pub struct TaskInput(Template);
+
+/// What a [`TaskInput`] stands for in one task.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct TaskPath {
+    /// Without empty and `.` components, unless it is a URL. Empty if it is too long.
+    pub text: String,
+    /// Whether it was built from an empty value. It then counts only if there is a file with exactly this path.
+    pub is_optional: bool,
+}
+
+impl TaskInput {
+    /// Parses `text` for a job with these parameters.
+    ///
+    /// # Errors
+    /// If a placeholder is not a parameter.
+    pub fn parse(text: &str, names: &[String]) -> Result<TaskInput, Unknown> {
+        let template = Template::parse(text, names)?;
+        if template.sources().any(|source| !matches!(source, Source::Parameter(_))) {
+            let detail = "the path of an input cannot depend on `{task}` or `{seed}`".into();
+            return Err(Unknown { detail, fix: "use a parameter, such as a range of integers".into() });
+        }
+        Ok(TaskInput(template))
+    }
+
+    /// Returns the positions of the parameters that it uses.
+    pub fn parameters(&self) -> impl Iterator<Item = usize> {
+        self.0.sources().filter_map(|source| if let Source::Parameter(at) = source { Some(at) } else { None })
+    }
+
+    /// Returns the parameter that decides in which folder the path starts, as in `{bam}.bai` or `{bam.dir}/index`.
+    pub fn leading_parameter(&self) -> Option<usize> {
+        match self.0.0.first()? {
+            Part::Placeholder(Source::Parameter(at), Modifier::Whole | Modifier::Dir) => Some(*at),
+            _ => None,
+        }
+    }
+
+    /// Returns the path of the task that has these values.
+    pub fn path(&self, parameters: Vec<String>) -> TaskPath {
+        let is_optional = self.parameters().any(|at| parameters[at].is_empty());
+        let text = self.0.render(&Values { task: 0, seed: 0, parameters }, PATH_BYTES_MAX).unwrap_or_default();
+        if text.contains("://") {
+            return TaskPath { text, is_optional };
+        }
+        let names = text.split('/').filter(|name| !matches!(*name, "" | "."));
+        let root = text.starts_with('/').then_some("");
+        TaskPath { text: Vec::from_iter(root.into_iter().chain(names)).join("/"), is_optional }
+    }
+}
+
+impl TaskPath {
+    /// Returns the file, or the files of the folder, that it names. `files` must be sorted by path.
+    pub(super) fn select<'f>(&self, files: &'f [InputFile]) -> &'f [InputFile] {
+        match manifest::named(files, &self.text) {
+            [first, ..] if self.is_optional && first.path() != self.text => &[],
+            named => named,
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! A job that reuses another takes over exactly the tasks that have succeeded there with the same command and parameters.
+
+use super::{Invariant, Observation, ensure};
+use crate::outcomes::{End, Outcomes};
+use forge_event::{Event, JobId, ShardIndex};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub struct OnlyChangedTasksRun {
+    outcomes: Outcomes,
+    specs: BTreeMap<JobId, Value>,
+    /// For each job that reuses another: that job, and each reused task with its number there.
+    reused: BTreeMap<JobId, (JobId, Vec<(ShardIndex, ShardIndex)>)>,
+}
+
+impl Invariant for OnlyChangedTasksRun {
+    fn name(&self) -> &'static str {
+        "only_changed_tasks_run"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        // `one_outcome_per_task` reports any error.
+        let _ = self.outcomes.apply(&batch.batch);
+        for (index, event) in batch.batch.events() {
+            match event {
+                Event::JobSubmitted(e) => {
+                    let id = JobId::from_event(index);
+                    self.specs.insert(id, serde_json::from_slice(&e.spec).unwrap_or_default());
+                    self.reused.extend(
+                        e.after.iter().find(|after| after.is_reused).map(|after| (id, (after.job, Vec::new()))),
+                    );
+                }
+                Event::TasksReused(e) => {
+                    self.reused.entry(e.job).or_default().1.extend(e.tasks.iter().map(|one| (one.task, one.from.shard)))
+                }
+                Event::StagePlanned(e) if let Some((earlier, found)) = self.reused.get(&e.job) => {
+                    let (new, old) = (&self.specs[&e.job], &self.specs[earlier]);
+                    // The client adds at most one value, at the start of a grid whose other axis has two.
+                    let shift = if new["each"] == old["each"] { 0 } else { 2 };
+                    let unchanged =
+                        self.outcomes.jobs[earlier].with(End::Succeeded).filter(|_| new["argv"] == old["argv"]);
+                    let expected = Vec::from_iter(unchanged.map(|task| (task + shift, task)));
+                    ensure(*found == expected, || format!("{} reused {found:?}; expected {expected:?}", e.job))?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
