@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from cluster import wait_until
+from cluster import WAIT_SECONDS_MAX, wait_until
 from lab import free_ports
 
 SECRET = "never-leaves-the-client"
@@ -24,7 +24,9 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     web, large = f"http://127.0.0.1:{ports['filer.port']}/buckets/lab", random.randbytes(9 << 20)
 
     def request(method, url, body=None):
-        return urllib3.request(method, url, body=body, retries=urllib3.Retry(600, backoff_factor=0.1, backoff_max=0.2))
+        # An upload that times out is repeated, but can still finish later and change its object's version.
+        retries = urllib3.Retry(600, backoff_factor=0.1, backoff_max=0.2)
+        return urllib3.request(method, url, body=body, retries=retries, timeout=WAIT_SECONDS_MAX)
 
     wait_until(lambda: request("PUT", f"{web}/in/b.fq", large).status < 300 and request("GET", s3).status < 500)
     request("PUT", f"{web}/ref/x/y", b"ref ")
