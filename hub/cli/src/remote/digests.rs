@@ -1,28 +1,60 @@
 //! Remembers the digest of each version of a remote file, so that one that the hub has is not downloaded again.
 //!
-//! The cache has 65,536 slots of one small file each. Losing an entry only costs a download.
+//! The cache is set-associative, with one small file for each of its 65,536 sets. Losing an entry only costs a download.
 
 use forge_adapters::command::Slice;
 use forge_event::Digest;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-/// Returns the key of a version, which may contain credentials, and its slot.
-fn slot(version: &str) -> Option<(Digest, PathBuf)> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
-    let (cache, key) = (cache.or_else(|| Some(std::env::home_dir()?.join(".cache")))?, Digest::of(version.as_bytes()));
-    Some((key, cache.join("forge/digests").join(&key.hex()[..4])))
+/// Maximum number of entries in a set. Among 300 files, two probably share one.
+const ENTRIES_MAX: usize = 16;
+
+/// The cache in a folder.
+pub struct Digests(PathBuf);
+
+impl Digests {
+    /// Returns `None` if the user has no folder for caches.
+    pub fn of_user() -> Option<Digests> {
+        let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
+        Some(Digests(cache.or_else(|| Some(std::env::home_dir()?.join(".cache")))?.join("forge/digests")))
+    }
+
+    /// Returns the key of a version, which may contain credentials, and the file of its set.
+    fn locate(&self, version: &str) -> (Digest, PathBuf) {
+        let key = Digest::of(version.as_bytes());
+        (key, self.0.join(&key.hex()[..4]))
+    }
+
+    pub fn recall(&self, version: &str) -> Option<Slice> {
+        let (key, path) = self.locate(version);
+        read(&path).into_iter().find_map(|(stored, blob)| (stored == key).then_some(blob))
+    }
+
+    pub fn remember(&self, version: &str, blob: Slice) {
+        let (key, path) = self.locate(version);
+        let others = read(&path).into_iter().filter(|(stored, _)| *stored != key);
+        let entries = Vec::from_iter([(key, blob)].into_iter().chain(others).take(ENTRIES_MAX));
+        let _ = fs::create_dir_all(&self.0).and_then(|()| fs::write(path, serde_json::json!(entries).to_string()));
+    }
 }
 
-pub fn recall(version: &str) -> Option<Slice> {
-    let (key, path) = slot(version)?;
-    let (stored, blob): (Digest, Slice) = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-    (stored == key).then_some(blob)
+/// Returns the entries of a set, newest first. A missing or damaged file has none.
+fn read(path: &Path) -> Vec<(Digest, Slice)> {
+    serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
 
-pub fn remember(version: &str, blob: Slice) {
-    if let Some((key, path)) = slot(version) {
-        let _ = fs::create_dir_all(path.with_file_name(""))
-            .and_then(|()| fs::write(path, serde_json::json!([key, blob]).to_string()));
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_one_job_do_not_evict_each_other() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let (digests, blob) = (Digests(folder.path().into()), |bytes| Slice { bytes, ..Slice::default() });
+        (0..1000).for_each(|n| digests.remember(&n.to_string(), blob(n)));
+        assert!(fs::read_dir(&folder).expect("list the cache").count() < 1000, "no two files share a set");
+        let forgotten = Vec::from_iter((0..=1000).filter(|n| digests.recall(&n.to_string()) != Some(blob(*n))));
+        assert_eq!(forgotten, [1000]);
     }
 }

@@ -12,6 +12,7 @@ use crate::terminal::output;
 use crate::terminal::progress::Progress;
 use anyhow::anyhow;
 use bytes::Bytes;
+use digests::Digests;
 use forge_adapters::command::Slice;
 use forge_api::readable::{bytes, counted};
 use forge_client::Keep;
@@ -125,7 +126,9 @@ impl RemoteFile {
         let folder = private_folder()?;
         let path = folder.path().join(Path::new(&self.name).file_name().unwrap_or("download".as_ref()));
         let blob = self.download(&path, received).await.map_err(|error| unreadable(&self.name, error))?;
-        self.version.iter().for_each(|version| digests::remember(version, blob));
+        if let (Some(digests), Some(version)) = (Digests::of_user(), &self.version) {
+            digests.remember(version, blob);
+        }
         if blob.bytes > 0 && !session.missing_blobs(&[blob.digest]).await?.is_empty() {
             session.client.put_file(blob.digest, &path, Keep::WithJobs, sent).await?;
         }
@@ -155,7 +158,7 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
 
 /// Returns the blob of each file, after copying those that the project is not known to have. `noun` is the word for one.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
-    let mut blobs = Vec::from_iter(files.iter().map(|file| digests::recall(file.version.as_ref()?)));
+    let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
     let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest))).await?;
     let needed =
         Vec::from_iter((0..files.len()).filter(|at| blobs[*at].is_none_or(|blob| missing.contains(&blob.digest))));
