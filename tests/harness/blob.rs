@@ -1,16 +1,20 @@
 //! Blob fixtures.
 
 use crate::client::Client;
+use crate::until::until;
 use forge_adapters::npy::{Dtype, Header};
 use reqwest::Method;
 
-/// Uploads a blob under its `digest`.
+/// Uploads a blob under its `digest`, and retries while the cluster is unavailable.
 ///
 /// # Panics
 /// If the hub rejects the upload.
 pub async fn put_blob(client: &Client, digest: &str, bytes: Vec<u8>) {
-    let response = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes)).await;
-    response.expect("a response").is(201);
+    let response = until("the upload gets a final response", async || {
+        let response = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes.clone())).await;
+        Some(response.expect("a response")).filter(|response| response.status != 503)
+    });
+    response.await.is(201);
 }
 
 /// Encodes an `f64` matrix in the format of `numpy.save`.
