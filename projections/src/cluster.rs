@@ -54,6 +54,7 @@ pub struct Leader {
     pub term: Term,
     /// Its `leader.started` event.
     pub started: EventIndex,
+    pub started_at: Timestamp,
 }
 
 /// The end of the pruned part of the log. All zeros if nothing has been pruned.
@@ -216,10 +217,10 @@ impl Cluster {
     }
 
     /// Applies an event about the cluster.
-    pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
+    pub(crate) fn apply(&mut self, event: &Event, Now { index, at }: Now) {
         match event {
             Event::LeaderStarted(e) => {
-                self.leader = Some(Leader { node: e.node, term: e.term, started: index });
+                self.leader = Some(Leader { node: e.node, term: e.term, started: index, started_at: at });
                 self.extension_ms += e.extend_ms;
                 self.mark_reachable(e.node);
             }

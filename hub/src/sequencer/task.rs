@@ -10,7 +10,6 @@ use crate::telemetry::metrics::Metrics;
 use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{AppendRejection, Appended, Log};
 use forge_network::Transport;
-use forge_projections::scheduler::GRACE_MIN;
 use forge_projections::{Adapters, Command, CommandError, NotAccepting, World};
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
@@ -214,8 +213,7 @@ async fn clocks_agree(sequencer: &Sequencer) -> Option<bool> {
 /// Submits the term's first fact, which names the new leader and extends all deadlines.
 fn start_term(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, term: Term) {
     let wall = sequencer.clock.now();
-    let gap = time.at(wall).since(machine.head().at);
-    let extend_ms = gap.0 + GRACE_MIN.0;
+    let extend_ms = machine.head().deadline_extension(time.at(wall)).0;
     let (response, _) = oneshot::channel();
     let fact = LeaderStarted { node: sequencer.node, term, wall, extend_ms };
     submit(

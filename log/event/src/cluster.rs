@@ -22,8 +22,7 @@ pub struct LeaderStarted {
     pub term: Term,
     /// The leader's wall-clock time.
     pub wall: Timestamp,
-    /// Extension of every lease deadline: the leaderless period plus 10 s for agents to reconnect, or 0 if there
-    /// was no such period.
+    /// Extension of every lease deadline: the leaderless period plus up to 10 s for agents to reconnect.
     pub extend_ms: u64,
 }
 

@@ -10,27 +10,27 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     let now = world.now();
     match event {
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
-            world.cluster.apply(event, now.index);
+            world.cluster.apply(event, now);
         }
-        Event::LogPruned(_) => world.cluster.apply(event, now.index),
+        Event::LogPruned(_) => world.cluster.apply(event, now),
         Event::LeaderStarted(_) => {
-            world.cluster.apply(event, now.index);
+            world.cluster.apply(event, now);
             jobs::apply::fail_crashing_effects(world);
         }
         Event::NodeRemoved(NodeRemoved { node }) | Event::NodeLost(NodeLost { node, .. }) => {
-            world.cluster.apply(event, now.index);
+            world.cluster.apply(event, now);
             agents::disconnect_all(world, *node);
         }
         Event::ClusterRecovered(_) => {
             for node in world.cluster.members().map(|(id, _)| id).collect::<alloc::vec::Vec<_>>() {
                 agents::disconnect_all(world, node);
             }
-            world.cluster.apply(event, now.index);
+            world.cluster.apply(event, now);
         }
         Event::StateRooted(e) => {
             // A replica that has diverged must not carry on.
             assert!(world.roots() == e.roots, "this replica's state differs from the one recorded at index {}", e.upto);
-            world.cluster.apply(event, now.index);
+            world.cluster.apply(event, now);
         }
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {

@@ -191,7 +191,10 @@ impl Runner {
             }
             [node, "leads"] => {
                 let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
-                let extend_ms = command.options.get("extend").map_or(0, |t| milliseconds(t));
+                let extend_ms = command.options.get("extend").map_or(0, |time| match &**time {
+                    "auto" => self.hub.leader.deadline_extension(self.hub.now).0,
+                    time => milliseconds(time),
+                });
                 LeaderStarted { node: node.parse().unwrap(), term, wall: self.hub.now, extend_ms }.into()
             }
             [agent, ..] if self.agents.contains_key(agent) => self.agent_fact(self.agents[agent], command),

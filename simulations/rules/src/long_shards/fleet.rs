@@ -6,7 +6,6 @@ use crate::rng::SimRng;
 use crate::state_only::{NODE, StateOnly, received, submission};
 use forge_event::*;
 use forge_projections::genesis::PROJECT;
-use forge_projections::scheduler::GRACE_MIN;
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, PROGRESS_INTERVAL_MS};
 use forge_protocol::{Assign, RunQueue};
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,7 +213,7 @@ impl Fleet {
     fn start_leader(&mut self) {
         self.term += 1;
         let (node, term, wall) = (NODE, self.term, self.now);
-        let extend_ms = self.now.since(self.hub.world.at).0 + GRACE_MIN.0;
+        let extend_ms = self.hub.world.deadline_extension(self.now).0;
         let facts = vec![LeaderStarted { node, term, wall, extend_ms }.into(), NodeLost { node, term }.into()];
         assert_eq!(self.hub.batch(self.now, facts).1, 2, "the new leader's facts are admitted");
     }
