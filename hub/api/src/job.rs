@@ -261,7 +261,7 @@ impl Job {
             owner: world.tenants.owner(job.by.key).map(String::from),
             state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
-            waiting_for: job.awaited.iter().filter(|_| job.ended.is_none()).map(ToString::to_string).collect(),
+            waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
             progress: progress(id, job, world, adapters, running),
             tasks: TaskProgress::of(job),
             open: job.accepts_tasks,

@@ -452,6 +452,7 @@ impl Jobs {
         self.update(id, |job| {
             (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
             (job.paused, job.started_count, job.accepts_tasks) = (None, 0, false);
+            job.awaited = Arc::default();
             job.result.take_if(|_| error.is_some());
             job.error = error;
         });

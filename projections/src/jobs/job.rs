@@ -166,7 +166,7 @@ pub struct Job {
     pub state: JobState,
     /// The event that paused the job, while it is open and paused.
     pub paused: Option<EventIndex>,
-    /// The dependencies that are not met, in the order of `submitted.after`. It is not planned while there are any.
+    /// An open job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are any.
     pub awaited: Arc<[JobId]>,
     /// Whether [`EffectId::List`] has yet to read its manifest.
     pub needs_listing: bool,
@@ -260,7 +260,7 @@ impl Job {
 
     /// Returns whether the job is open and some of its dependencies are not met yet.
     pub fn is_awaiting_dependencies(&self) -> bool {
-        self.ended.is_none() && !self.awaited.is_empty()
+        !self.awaited.is_empty()
     }
 
     /// Returns whether the results of all shards planned so far have been folded, and no tasks can be added.

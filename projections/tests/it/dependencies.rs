@@ -43,6 +43,7 @@ fn long_chains_fail_over_several_batches_and_hold_up_no_other_submission() {
     assert!(hub.leader.jobs.open(last).is_some(), "one batch should not fail all chains");
     hub.advance(0, |_| ());
     assert_eq!(hub.follower.jobs[last].state, JobState::Failed);
+    assert_eq!(*hub.follower.jobs[last].awaited, [], "a finished job waits for nothing");
     let load = hub.follower.jobs.load(project);
     assert_eq!((load.open_count, load.dependency_count), (1, 0), "only {unrelated} should be left");
 }
