@@ -24,7 +24,7 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     web, large = f"http://127.0.0.1:{ports['filer.port']}/buckets/lab", random.randbytes(9 << 20)
 
     def request(method, url, body=None):
-        # An upload that times out is repeated, but can still finish later and change its object's version.
+        # The timeout is long because an abandoned upload can still finish, and change its object's version.
         retries = urllib3.Retry(600, backoff_factor=0.1, backoff_max=0.2)
         return urllib3.request(method, url, body=body, retries=retries, timeout=WAIT_SECONDS_MAX)
 

@@ -7,7 +7,7 @@ use forge_event::Digest;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of entries in a set. Among 300 files, two probably share one.
+/// Maximum number of entries in a set. A collision is likely with as few as 300 files.
 const ENTRIES_MAX: usize = 16;
 
 /// The cache in a folder.
