@@ -82,7 +82,8 @@ pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
 }
 
 async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let ((paused, has_paused), (poll, polled)) = (sync_channel(1), sync_channel::<Waker>(1));
+    let (paused, has_paused) = sync_channel(1);
+    let (poll, polled) = sync_channel::<Waker>(1);
     let runtime = Handle::current();
     let thread = std::thread::spawn(move || {
         let _runtime = runtime.enter();

@@ -96,7 +96,8 @@ impl FinishedJob {
         let format = result_format(&submitted.kind).ok_or_else(malformed)?;
         let report = (format.report)(&document, &spec, &Metadata::new()).map_err(|_| malformed())?;
         report.files.iter().try_for_each(|output| {
-            let (path, file) = (output_name(&report, output, &self.inputs), output.file);
+            let path = output_name(&report, output, &self.inputs);
+            let file = output.file;
             visit(TreeEntry::of_blob(path, file.digest, file.bytes))
         })
     }

@@ -45,7 +45,8 @@ pub struct AppliedProgress {
 
 impl AppliedProgress {
     pub fn new(segment_events: u64) -> Self {
-        let (applied, index) = (watch::Sender::new(AppliedPosition::default()), watch::Sender::new(0));
+        let applied = watch::Sender::new(AppliedPosition::default());
+        let index = watch::Sender::new(0);
         let next = watch::Sender::new(AppliedPosition::default());
         AppliedProgress { applied, next, index, due: watch::Sender::new(0), segment_events }
     }
@@ -145,7 +146,8 @@ impl Applier {
         for (responder, response) in slice.responses.drain(..) {
             responder.send(response);
         }
-        (slice.entries, slice.bytes) = (0, 0);
+        slice.entries = 0;
+        slice.bytes = 0;
         Ok(())
     }
 
@@ -182,7 +184,9 @@ impl Applier {
         if let Ok(header) = file.open().map(|reader| reader.header) {
             self.progress.next.send_replace(AppliedPosition { log_id: header.log_id, head: header.head });
         }
-        let (files, machine, name) = (self.files.clone(), self.machine.clone(), file.name.clone());
+        let files = self.files.clone();
+        let machine = self.machine.clone();
+        let name = file.name.clone();
         let work = move || Ok(load(&file, &files, &*machine));
         let head = match self.executor.offload("forge-snapshot-read", work).await {
             Ok(Ok(head)) => head,
@@ -322,7 +326,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let freeze = freeze.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
         let head = SnapshotHead::new(self.rules_version, self.head, log_id, members);
-        let (files, space) = (self.files.clone(), self.store.space());
+        let files = self.files.clone();
+        let space = self.store.space();
         let work = move || {
             // The size is unknown until the snapshot has been written, so expect that of the previous one.
             let bytes = snapshot::newest(&files)?.map_or(Ok(0), |previous| files.length(&previous.name))?;

@@ -77,7 +77,8 @@ pub(crate) fn write(
     if archive.is_incomplete() {
         return Err(unavailable());
     }
-    let (segments, damaged) = (archive.files_held(), archive.damaged());
+    let segments = archive.files_held();
+    let damaged = archive.damaged();
     let snapshot = snapshot::newest(&archive.files)?;
     let mut covered = None;
     if let Some(file) = &snapshot {
@@ -134,7 +135,8 @@ fn write_record(out: &mut dyn Write, head: &[u8], rest: &[u8]) -> io::Result<()>
 }
 
 fn read_record(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let (mut length, mut record) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
+    let mut record = Vec::new();
     input.read_exact(&mut length)?;
     let length = u64::from_le_bytes(length);
     let read = input.take(length).read_to_end(&mut record)?;
@@ -183,7 +185,8 @@ async fn append(store: &mut LogStore, before: Option<LogId>, input: &mut BufRead
         store.purge(before).await?;
     }
     while !input.fill_buf()?.is_empty() {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while bytes < APPEND_BYTES && !input.fill_buf()?.is_empty() {
             let record = read_record(input)?;
             bytes += record.len();

@@ -43,7 +43,8 @@ impl ElectionTimer {
         if term == self.term {
             let gap = self.heard_at.replace(now).map_or(Duration::ZERO, |last| now - last).min(ROUND_TRIP_MAX);
             self.gap = self.gap.mul_f64(1.0 - gap.div_duration_f64(MEMORY)).max(gap).max(HEARTBEAT_INTERVAL);
-            (self.campaign_count, self.due) = (0, now + LEADER_LEASE + (self.gap - HEARTBEAT_INTERVAL));
+            self.campaign_count = 0;
+            self.due = now + LEADER_LEASE + (self.gap - HEARTBEAT_INTERVAL);
         }
     }
 
@@ -67,7 +68,8 @@ impl ElectionTimer {
 
     fn enter(&mut self, term: Term, now: Instant) {
         if term > self.term {
-            (self.term, self.heard_at) = (term, None);
+            self.term = term;
+            self.heard_at = None;
             self.postpone(now);
         }
     }

@@ -256,7 +256,8 @@ pub trait Log: Send + Sync + 'static {
         from: EventIndex,
         to: EventIndex,
     ) -> BoxStream<'static, Result<Bytes, ReadError>> {
-        let (mut before, mut is_over) = (None, false);
+        let mut before = None;
+        let mut is_over = false;
         let parts = self.read(from).map_ok(move |read| {
             let is_first = before.is_none();
             let before = *before.get_or_insert(read.batch.expected);

@@ -290,8 +290,8 @@ impl Agents {
             Event::EnrolmentRevoked(e) => self.enrolments.revoke(e.enrolment, at),
             Event::EnrolmentForgotten(e) => self.enrolments.forget(e.enrolment),
             Event::AgentEnrolled(e) => {
-                let (id, AgentEnrolled { provider, anchor, public_key, enrolment }) =
-                    (AgentId::from_event(index), e.clone());
+                let id = AgentId::from_event(index);
+                let AgentEnrolled { provider, anchor, public_key, enrolment } = e.clone();
                 let is_fleet = self.enrolments.record_use(enrolment, at);
                 let agent = Agent { provider, anchor, public_key, enrolment, is_fleet, ..Agent::default() };
                 self.agents.insert(id, Arc::new(agent));
@@ -306,7 +306,8 @@ impl Agents {
                 self.end_session(e.agent);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
-                let (draining, is_shutting_down) = (agent.drain.is_some(), false);
+                let draining = agent.drain.is_some();
+                let is_shutting_down = false;
                 agent.session =
                     Some(Session { node: e.node, slots: e.slots, draining, is_shutting_down, joined: index });
                 agent.lost = None;
@@ -317,7 +318,8 @@ impl Agents {
             }
             Event::AgentDraining(e) => {
                 let session = self.agent_mut(e.agent).session.as_mut().expect("admitted with a session");
-                (session.draining, session.is_shutting_down) = (true, true);
+                session.draining = true;
+                session.is_shutting_down = true;
             }
             Event::AgentUndrained(e) => self.set_drain(e.agent, None),
             other => unreachable!("{} is not an event about agents", other.name()),

@@ -185,7 +185,8 @@ impl Cluster {
                 })
             }
             Event::LogPruned(e) => {
-                let (first, archived) = (EventIndex(self.pruned.last.0 + 1), self.archived_by_any());
+                let first = EventIndex(self.pruned.last.0 + 1);
+                let archived = self.archived_by_any();
                 let rejected = |why: String| Rejection::invalid_transition("prune", why);
                 ensure(e.first == first, || rejected(format!("the export must start at event {first}")))?;
                 ensure(e.first <= e.last && e.last <= archived, || {
@@ -232,7 +233,8 @@ impl Cluster {
             Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
             Event::NodeLost(e) => self.node_mut(e.node).lost = Some(index),
             Event::ClusterRecovered(e) => {
-                (self.incarnation, self.recovered_at) = (e.incarnation, e.wall);
+                self.incarnation = e.incarnation;
+                self.recovered_at = e.wall;
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
                 others.into_iter().for_each(|id| self.node_mut(id).removed = true);
             }

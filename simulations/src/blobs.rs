@@ -112,10 +112,12 @@ async fn authorise(
 }
 
 pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<(), TransferError> {
-    let (digest, bytes) = (Digest::of(&body), body.len() as u64);
+    let digest = Digest::of(&body);
+    let bytes = body.len() as u64;
     let uploader = authorise((&hub, &store), &access, "PUT", &digest).await?;
     let partial = forge_hub::storage::blobs::Partial { project: PROJECT, uploader, digest, part: None };
-    let (writer, owner) = (Writer::Upload(partial), partial.owner());
+    let writer = Writer::Upload(partial);
+    let owner = partial.owner();
     let mut reservation = store.reserve(PROJECT, writer);
     reservation.grow_to(bytes).map_err(|error| match error {
         LimitError::Quota { .. } | LimitError::Attempt { .. } => TransferError::OverQuota,

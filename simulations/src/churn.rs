@@ -262,7 +262,8 @@ impl Pauses {
 
     fn wrote(&mut self) {
         self.note();
-        (self.last, self.excused) = (Instant::now(), Duration::ZERO);
+        self.last = Instant::now();
+        self.excused = Duration::ZERO;
         self.writes += 1;
     }
 

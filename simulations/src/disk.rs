@@ -69,10 +69,12 @@ impl StorageBackend for VirtualDisk {
         let there = inner.synced.len().saturating_sub(start).min(out.len());
         out[..there].copy_from_slice(&inner.synced[start..start + there]);
         out[there..].fill(0);
-        let (first, end) = (start / SECTOR, (start + out.len()).div_ceil(SECTOR));
+        let first = start / SECTOR;
+        let end = (start + out.len()).div_ceil(SECTOR);
         for (sector, bytes) in inner.pending.range(first..end) {
             let at = sector * SECTOR;
-            let (from, to) = (at.max(start), (at + SECTOR).min(start + out.len()));
+            let from = at.max(start);
+            let to = (at + SECTOR).min(start + out.len());
             out[from - start..to - start].copy_from_slice(&bytes[from - at..to - at]);
         }
         Ok(())
@@ -107,9 +109,11 @@ impl StorageBackend for VirtualDisk {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let inner = &mut self.0.write()?.disk;
-        let (mut at, mut rest) = (offset as usize, data);
+        let mut at = offset as usize;
+        let mut rest = data;
         while !rest.is_empty() {
-            let (sector, within) = (at / SECTOR, at % SECTOR);
+            let sector = at / SECTOR;
+            let within = at % SECTOR;
             let step = rest.len().min(SECTOR - within);
             let (now, later) = rest.split_at(step);
             let synced = &inner.synced;

@@ -43,7 +43,8 @@ pub async fn run(plan: &Plan, network: Network, oracle: &Oracle, trace: &Trace) 
     let cluster = Cluster::with_nodes(NODES_MAX, plan, network, oracle.clone(), trace.clone());
     assert!(cluster.start(1).await, "a node starts on an empty disk");
     setup::bootstrap(&cluster, plan.seed).await.expect("bootstrapping succeeds");
-    let (rng, acknowledged) = (SimRng::of(plan.seed, "durability"), Arc::default());
+    let rng = SimRng::of(plan.seed, "durability");
+    let acknowledged = Arc::default();
     let uploads = tokio::spawn(upload(cluster.clone(), SimRng::of(plan.seed, "uploads"), Arc::clone(&acknowledged)));
     let mut run = Run { cluster, oracle, trace, rng, members: vec![1], admitted: 1, acknowledged };
     if timeout(RUN_TIMEOUT, run.operate()).await.is_err() {
@@ -62,7 +63,8 @@ async fn upload(cluster: Cluster, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<B
         let mut contents = vec![0; rng.between(16, bytes_max) as usize];
         rng.fill(&mut contents);
         let running = Vec::from_iter((1..=NODES_MAX).filter_map(|node| cluster.hub(node).zip(cluster.blobs(node))));
-        let (((hub, died), store), contents) = (rng.pick(&running).clone(), Bytes::from(contents));
+        let ((hub, died), store) = rng.pick(&running).clone();
+        let contents = Bytes::from(contents);
         if died.run_until_cancelled(blobs::put(hub, store, Access::Key, contents.clone())).await == Some(Ok(())) {
             lock(&acknowledged).push(contents);
         }
@@ -90,7 +92,8 @@ impl Run<'_> {
     }
 
     async fn step(&mut self) {
-        let (tolerance, first) = (self.tolerance().await, self.rng.below(self.members.len() as u64));
+        let tolerance = self.tolerance().await;
+        let first = self.rng.below(self.members.len() as u64);
         let victims =
             Vec::from_iter(self.members.iter().copied().cycle().skip(first as usize).take(tolerance as usize));
         let fault = *self.rng.pick(&[
@@ -175,9 +178,11 @@ impl Run<'_> {
 
     /// Reads every acknowledged file from one node, in two ranges.
     async fn read_all(&mut self, node: u64) {
-        let (files, store) = (lock(&self.acknowledged).clone(), self.cluster.blobs(node).expect("the node is running"));
+        let files = lock(&self.acknowledged).clone();
+        let store = self.cluster.blobs(node).expect("the node is running");
         for file in files {
-            let (digest, bytes) = (Digest::of(&file), file.len() as u64);
+            let digest = Digest::of(&file);
+            let bytes = file.len() as u64;
             let cut = self.rng.between(1, bytes - 1);
             for (first, last) in [(cut, bytes - 1), (0, cut - 1)] {
                 let read = loop {
@@ -192,8 +197,8 @@ impl Run<'_> {
                     }
                     sleep(POLL_INTERVAL).await;
                 };
-                let (expected, read) =
-                    (&file[first as usize..=last as usize], read.as_deref().map_err(ToString::to_string));
+                let expected = &file[first as usize..=last as usize];
+                let read = read.as_deref().map_err(ToString::to_string);
                 self.oracle.observe(&Observation::FileRead { node, digest, expected, read });
             }
         }

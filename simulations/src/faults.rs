@@ -33,7 +33,8 @@ impl FaultInjector {
     /// Injects the planned faults over a period of `faults_ms`.
     pub async fn run(&self, plan: &Plan) {
         self.network.set_conditions(plan.conditions);
-        let (start, first) = (Instant::now(), self.started_term());
+        let start = Instant::now();
+        let first = self.started_term();
         let mut running = JoinSet::new();
         for (at_ms, fault) in &plan.schedule {
             tokio::time::sleep_until(start + Duration::from_millis(*at_ms)).await;
@@ -223,7 +224,9 @@ impl FaultInjector {
         let (pruned, archived) =
             self.oracle.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
         let segment = log.segments(pruned).into_iter().rfind(|segment| segment.last() <= archived)?;
-        let (first, last, Head { digest, batches, .. }) = (EventIndex(pruned.0 + 1), segment.last(), segment.head);
+        let first = EventIndex(pruned.0 + 1);
+        let last = segment.last();
+        let Head { digest, batches, .. } = segment.head;
         let (batch, _) = codec::decode_batch(&self.oracle.frames()[batches as usize - 1]).ok()?;
         let pruning = LogPruned { first, last, at: batch.at, head: digest };
         setup::admin(&self.cluster, &format!("prune {last}"), pruning.into()).await.ok()

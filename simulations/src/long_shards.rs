@@ -59,7 +59,8 @@ impl LongShards {
 
     pub(crate) fn plan(self, seed: u64) -> Plan {
         let rng = &mut SimRng::of(seed, "long shards");
-        let (mut schedule, last_ms) = (Vec::new(), self.duration_ms - DISCONNECTS_UNTIL_MS);
+        let mut schedule = Vec::new();
+        let last_ms = self.duration_ms - DISCONNECTS_UNTIL_MS;
         for from_ms in (0..last_ms).step_by(FAULT_PERIOD_MS as usize) {
             let until_ms = last_ms.min(from_ms + FAULT_PERIOD_MS);
             // The first term of an underestimated shard passes undisturbed, so that only a renewal can extend it.

@@ -200,7 +200,8 @@ impl Cluster {
 
     /// Copies all the data of a node, if it is running.
     pub fn image(&self, node: u64) -> Option<NodeImage> {
-        let (mut dump, copy) = (Vec::new(), CommittedWorld::default());
+        let mut dump = Vec::new();
+        let copy = CommittedWorld::default();
         self.committed(node)?.export_projection(&mut dump).expect("a database in memory is readable");
         copy.import_projection(&mut &dump[..]).expect("the dump is intact");
         let slot = &lock(&self.0.nodes)[&node];
@@ -216,7 +217,8 @@ impl Cluster {
         let mut nodes = lock(&self.0.nodes);
         let slot = nodes.get_mut(&node).expect("the node exists");
         slot.storage.roll_back(storage);
-        (slot.blob_folder, slot.retired) = (blobs, retired);
+        slot.blob_folder = blobs;
+        slot.retired = retired;
     }
 
     /// Returns the node that considers itself leader in the highest term.
@@ -256,7 +258,8 @@ impl Cluster {
             slot.retired = slot.retired.after_crash().expect("a database in memory is readable");
             Arc::new(CommittedWorld::new(slot.retired.clone()))
         };
-        let (alive, up) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false)));
+        let alive = Arc::new(AtomicBool::new(true));
+        let up = Arc::new(AtomicBool::new(false));
         let machine = Arc::new(ObservedMachine {
             inner: committed.clone(),
             node,

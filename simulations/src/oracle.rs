@@ -102,7 +102,8 @@ impl Oracle {
     }
 
     fn check_projection(&self, node: u64, committed: &CommittedWorld, is_final: bool) {
-        let (world, retired) = (committed.read(World::clone), committed.retired());
+        let world = committed.read(World::clone);
+        let retired = committed.retired();
         self.observe(&Observation::Projection { node, world: &world, retired, is_final });
     }
 
@@ -274,9 +275,12 @@ impl Machine for ObservedMachine {
     }
 
     fn freeze(&self) -> forge_log::FrozenState {
-        let (write, world, retired) =
-            (self.inner.freeze(), self.inner.read(World::clone), self.inner.retired().clone());
-        let (node, oracle, alive) = (self.node, self.oracle.clone(), self.alive.clone());
+        let write = self.inner.freeze();
+        let world = self.inner.read(World::clone);
+        let retired = self.inner.retired().clone();
+        let node = self.node;
+        let oracle = self.oracle.clone();
+        let alive = self.alive.clone();
         Box::new(move |out| {
             write(out)?;
             // The node may crash right now, and restart from this snapshot.

@@ -173,7 +173,8 @@ impl Plan {
                 drift_permille: rng.between(0, 20) as i64 - 10,
             })
             .collect();
-        let (period_ms, is_long) = (rng.between(8_000, 9_500), seed.is_multiple_of(LONG_RUN_EVERY));
+        let period_ms = rng.between(8_000, 9_500);
+        let is_long = seed.is_multiple_of(LONG_RUN_EVERY);
         let period_count = if is_long { LONG_RUN_PERIODS } else { 1 };
         Plan {
             seed,
@@ -251,7 +252,8 @@ fn target(rng: &mut SimRng) -> Target {
 
 fn fault(rng: &mut SimRng) -> Fault {
     let target = target(rng);
-    let (down_ms, for_ms) = (rng.between(100, 2_500), rng.between(300, 2_500));
+    let down_ms = rng.between(100, 2_500);
+    let for_ms = rng.between(300, 2_500);
     match rng.below(14) {
         0 | 1 => Fault::Crash { target, down_ms },
         2 | 3 => Fault::CrashMidWrite { target, operations: rng.between(1, 24), down_ms },

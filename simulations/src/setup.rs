@@ -78,8 +78,8 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
 /// # Errors
 /// Fails if the genesis batch is not committed.
 pub async fn bootstrap(cluster: &Cluster, seed: u64) -> Result<(), String> {
-    let (log, committed) =
-        (cluster.log(1).ok_or("n1 is not running")?, cluster.committed(1).ok_or("n1 is not running")?);
+    let log = cluster.log(1).ok_or("n1 is not running")?;
+    let committed = cluster.committed(1).ok_or("n1 is not running")?;
     let log: Arc<dyn Log> = log;
     let genesis_config = Genesis {
         addresses: addresses(1),

@@ -78,7 +78,8 @@ impl Storage {
     /// Replaces the contents while the node is down. The image's unsynced data fares as in a power cut.
     pub fn roll_back(&self, image: Image) {
         let mut inner = lock(&self.0);
-        (inner.disk, inner.files) = (image.disk, image.files);
+        inner.disk = image.disk;
+        inner.files = image.files;
         drop(inner);
         self.cut_power();
     }

@@ -73,7 +73,8 @@ impl LocalCluster {
 
     /// Runs the nodes and agents that start from now on under `qemu`, on an emulated `cpu`.
     pub fn emulate(&mut self, qemu: &Path, cpu: &str) {
-        let (wrapper, native) = (self.new_dir(), program(Vec::new()).path);
+        let wrapper = self.new_dir();
+        let native = program(Vec::new()).path;
         let script = format!("#!/bin/sh\nexec {qemu:?} -cpu {cpu} {native:?} \"$@\"\n");
         // If this process wrote the file, a child of another test could inherit it, and running it would fail (ETXTBSY).
         let mut write = std::process::Command::new("sh");

@@ -150,7 +150,9 @@ impl S3Server {
 
     /// Returns the keys of all objects.
     pub async fn keys(&self) -> Vec<String> {
-        let (root, mut objects, mut pending) = (self.bucket_url(), Vec::new(), vec![String::new()]);
+        let root = self.bucket_url();
+        let mut objects = Vec::new();
+        let mut pending = vec![String::new()];
         while let Some(dir) = pending.pop() {
             let url = format!("{root}{dir}/?limit=10000");
             let listing = self.http.get(url).header("accept", "application/json").send().await.expect("a response");
@@ -206,8 +208,8 @@ async fn run_proxy(listener: TcpListener, to: u16, state: Arc<ProxyState>) {
         let state = state.clone();
         tokio::spawn(async move {
             let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).await else { return };
-            let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-                (client.into_split(), server.into_split());
+            let (mut from_client, mut to_client) = client.into_split();
+            let (mut from_server, mut to_server) = server.into_split();
             let responses = tokio::spawn(async move {
                 // Errors are ignored: both directions close together.
                 let _ = tokio::io::copy(&mut from_server, &mut to_client).await;

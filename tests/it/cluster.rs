@@ -185,7 +185,8 @@ async fn persistent_condition_is_logged_once() {
     let (status, _) = tokio::join!(
         async { client.post("/v1/projects", json!({"name": "x"})).await.status },
         until("the leader marks both followers as lost", async || {
-            let (one, two) = (member(&cluster, &leader, &others[0]).await, member(&cluster, &leader, &others[1]).await);
+            let one = member(&cluster, &leader, &others[0]).await;
+            let two = member(&cluster, &leader, &others[1]).await;
             (one["state"] == "lost" && two["state"] == "lost").then_some(())
         })
     );
@@ -232,7 +233,8 @@ async fn jobs_continue_across_leadership_transfers() {
     cluster.start_agents(2, 2).await;
     let job = Job::submit(&cluster.client(), null_job(400, 2000)).await;
     for round in 0..3 {
-        let (leader, next) = (cluster.leader().await, cluster.follower().await);
+        let leader = cluster.leader().await;
+        let next = cluster.follower().await;
         // Send the request to the old leader, the new leader and the third node in turn.
         let third = cluster.running_nodes().into_iter().find(|n| *n != leader && *n != next).expect("a third node");
         let via = [&leader, &next, &third][round];
@@ -316,7 +318,8 @@ async fn write_interrupted_by_quorum_loss_is_resolved_by_its_idempotency_key() {
     let client = cluster.client_of(&leader);
     let others: Vec<String> = cluster.running_nodes().into_iter().filter(|n| *n != leader).collect();
     let post = async |at: usize| {
-        let (path, key) = ("/v1/projects", format!("write-{at}"));
+        let path = "/v1/projects";
+        let key = format!("write-{at}");
         (at, client.post_once(path, &key, json!({"name": format!("x{at}")})).await)
     };
     // Write continuously, so that some requests are in flight when the quorum is lost.
@@ -343,7 +346,8 @@ async fn write_interrupted_by_quorum_loss_is_resolved_by_its_idempotency_key() {
         cluster.start_node(node).await;
     }
     cluster.leader().await;
-    let (path, key) = ("/v1/projects", format!("write-{at}"));
+    let path = "/v1/projects";
+    let key = format!("write-{at}");
     cluster.client().post_with_retry(path, &key, json!({"name": format!("x{at}")})).await.is(201);
     let page = cluster.client().get(&format!("/v1/projects?name=x{at}")).await.is(200).json();
     assert_eq!(page["data"].as_array().map(Vec::len), Some(1), "the write must be applied exactly once");

@@ -110,8 +110,8 @@ async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
     let job = Job::submit(&client, command(script, 1)).await;
     job.result(&client).await;
     let task = format!("/v1/jobs/{}/tasks/0", job.id);
-    let (file, blobs) =
-        (format!("{task}/files/out"), ["n1", "n2", "n3"].map(|node| format!("{}/blobs", cluster.data_dir(node))));
+    let file = format!("{task}/files/out");
+    let blobs = ["n1", "n2", "n3"].map(|node| format!("{}/blobs", cluster.data_dir(node)));
     let whole = client.get(&file).await.is(200).bytes.clone();
     for (range, first) in [("bytes=0-", 0), ("bytes=700000-", 700_000)] {
         assert_eq!(rot(&blobs[0], b"dose=1000"), 1);
@@ -139,7 +139,8 @@ async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
 #[tokio::test]
 async fn failing_node_says_so_and_an_isolated_one_serves_nothing() {
     let mut cluster = LocalCluster::start_three().await;
-    let (client, incoming) = (cluster.client_of("n1"), format!("{}/blobs/incoming", cluster.data_dir("n3")));
+    let client = cluster.client_of("n1");
+    let incoming = format!("{}/blobs/incoming", cluster.data_dir("n3"));
     tolerates_one(&client).await;
     until("the disk is broken", async || fs::remove_dir(&incoming).and_then(|()| fs::write(&incoming, "")).ok()).await;
     let path = upload(&client, contents(0, 64)).await;
@@ -152,7 +153,8 @@ async fn failing_node_says_so_and_an_isolated_one_serves_nothing() {
     fs::remove_file(&incoming).expect("mend the disk");
     tolerates_one(&client).await;
 
-    let (isolated, digest) = (cluster.client_of("n3"), path.trim_start_matches("/v1/blobs/"));
+    let isolated = cluster.client_of("n3");
+    let digest = path.trim_start_matches("/v1/blobs/");
     let signed = isolated.post("/v1/blobs/sign", json!({"op": "get", "digest": digest})).await.is(200).text("url");
     let signed = &signed[signed.find("/v1/").expect("a path")..];
     isolated.get(signed).await.is(200);

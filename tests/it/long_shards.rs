@@ -48,7 +48,8 @@ async fn progress_reported_to_one_node_is_visible_on_all() {
         assert_eq!(percents, [Some(50), Some(99), None], "{shards}");
     }
 
-    let (client, etag) = (cluster.client(), before.header("etag").expect("an ETag"));
+    let client = cluster.client();
+    let etag = before.header("etag").expect("an ETag");
     let now = client.send(Method::GET, &path, &[("if-none-match", etag)], None).await.is(200);
     let past = client.get(&format!("{path}?at={}", now.index())).await.is(200).json();
     assert_eq!((&past["progress"]["running"], &past["progress"]["percent"]), (&json!(2), &json!(0)), "{past}");
@@ -72,7 +73,8 @@ async fn furthest_work_attempt_counts_and_spot_checks_do_not() {
     // An agent on probation returns one shard, and stalls on the other.
     let mut agent = ManualAgent::connect(&dir, 1).await;
     let mut done = agent.attempt().await;
-    let (checked, (digest, result)) = (done.assign.lease, done.result());
+    let checked = done.assign.lease;
+    let (digest, result) = done.result();
     done.write(&result).await;
     done.response().await;
     let stalled = agent.attempt().await;
@@ -121,7 +123,8 @@ impl Concurrency {
     /// Starts an agent with 16 GiB of memory that runs only this executor.
     async fn start_agent(&self, cluster: &mut LocalCluster, slots: u32) -> AgentHandle {
         let (dir, _) = enrolled(cluster).await;
-        let (registry, kinds) = (Registry::default().with(self.clone()), vec!["null".into()]);
+        let registry = Registry::default().with(self.clone());
+        let kinds = vec!["null".into()];
         let config = AgentConfig { slots, memory_bytes: 16 << 30, kinds, registry, ..AgentConfig::new(&dir) };
         let agent = Fleet::default().start(config).await.expect("the agent starts");
         agent.ready().await.expect("the session is up");
@@ -138,7 +141,8 @@ impl Concurrency {
 
 #[tokio::test]
 async fn agent_with_128_slots_runs_100_long_shards_at_once() {
-    let (mut cluster, concurrency) = (LocalCluster::start().await, Concurrency::default());
+    let mut cluster = LocalCluster::start().await;
+    let concurrency = Concurrency::default();
     let agent = concurrency.start_agent(&mut cluster, 128).await;
     let client = cluster.client();
     Job::submit(&client, null_job(100, LONG_US)).await;
@@ -150,7 +154,8 @@ async fn agent_with_128_slots_runs_100_long_shards_at_once() {
 
 #[tokio::test]
 async fn shards_that_need_most_of_the_memory_run_one_at_a_time() {
-    let (mut cluster, concurrency) = (LocalCluster::start().await, Concurrency::default());
+    let mut cluster = LocalCluster::start().await;
+    let concurrency = Concurrency::default();
     let agent = concurrency.start_agent(&mut cluster, 8).await;
     let client = cluster.client();
     let submit = async |sleep_us| {

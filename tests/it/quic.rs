@@ -72,7 +72,8 @@ async fn hub_rejects_an_agent_whose_key_differs_from_the_pinned_key() {
 async fn stopped_agent_rotates_its_key_and_keeps_its_identity() {
     let mut cluster = LocalCluster::start().await;
     let (dir, stored) = enrolled(&mut cluster).await;
-    let (fleet, client) = (forge_agent::Fleet::default(), cluster.client());
+    let fleet = forge_agent::Fleet::default();
+    let client = cluster.client();
     let first = fleet.start(AgentConfig::new(&dir)).await.expect("the agent starts");
     first.ready().await.expect("the session is up");
     Job::submit(&client, null_job(50, 0)).await.result(&client).await;
@@ -261,7 +262,8 @@ async fn stalled_stream_does_not_block_other_streams() {
     stalled.write(half).await;
     for _ in 1..SHARDS {
         let mut attempt = agent.attempt().await;
-        let (lease, (digest, result)) = (attempt.assign.lease, attempt.result());
+        let lease = attempt.assign.lease;
+        let (digest, result) = attempt.result();
         attempt.write(&result).await;
         let response = attempt.response().await;
         assert!(matches!(response, HubToAgent::Ack { outcome: ResultOutcome::Accepted, .. }), "{response:?}");

@@ -35,7 +35,8 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     client.get(&format!("/v1/jobs/{}", forgotten.id)).await.is(404);
     client.send(reqwest::Method::GET, "/v1/jobs", &[("forge-min-index", &*seen.to_string())], None).await.is(200);
     for list in ["/v1/log?limit=50", "/v1/log?limit=50&order=desc", "/v1/events?limit=50&order=desc"] {
-        let (mut types, mut page) = (String::new(), client.get(list).await.is(200).json());
+        let mut types = String::new();
+        let mut page = client.get(list).await.is(200).json();
         for _ in 0..100 {
             types.extend(page["data"].as_array().into_iter().flatten().filter_map(|event| event["type"].as_str()));
             let Some(token) = page["next_page_token"].as_str() else { break };

@@ -44,7 +44,8 @@ async fn run_jobs(client: &Client, round: usize) {
 
 async fn prune(client: &Client) {
     let status = client.get("/v1/log/pruning?before=2999-01-01").await.is(200).json();
-    let (first, last) = (&status["prunable"]["first"], &status["prunable"]["last"]);
+    let first = &status["prunable"]["first"];
+    let last = &status["prunable"]["last"];
     if !last.is_null() {
         // This replays the log at a low priority, which times out on a busy machine.
         let read = async || Some(client.get(&format!("/v1/log/{last}")).await).filter(|event| event.status != 503);

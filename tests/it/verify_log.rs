@@ -20,7 +20,8 @@ fn verify(log: &[u8]) -> Report {
 #[tokio::test]
 async fn golden_log_replays_to_the_golden_state() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let (log_file, state_file) = (dir.join("log.forge"), dir.join("state.json"));
+    let log_file = dir.join("log.forge");
+    let state_file = dir.join("state.json");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         let log = record_log().await.0;
         std::fs::write(&log_file, &log).expect("write the golden log");
@@ -91,7 +92,8 @@ fn forged(mut header: Header, batches: Vec<EventBatch>) -> Vec<u8> {
     }
     let mut log = archive::encode_header(&header);
     log.extend(frames);
-    let (batches, events) = (head.batches - header.before.batches, head.events - header.before.events);
+    let batches = head.batches - header.before.batches;
+    let events = head.events - header.before.events;
     log.extend(archive::encode_trailer(&Trailer { batches, events, head }));
     log
 }
@@ -266,7 +268,8 @@ async fn out_of_order_batches_and_unknown_rules_versions_are_rejected() {
         (fault.code.name(), fault.batch)
     };
     let ranges = frames(&log);
-    let ((third, end), (fourth, fourth_end)) = (ranges[2], ranges[3]);
+    let (third, end) = ranges[2];
+    let (fourth, fourth_end) = ranges[3];
     let swapped = [&log[..third], &log[fourth..fourth_end], &log[third..end], &log[fourth_end..]].concat();
     assert_eq!(code(&swapped), ("chain", 3));
     // All hashes are valid, but the batch has an unknown rules version.

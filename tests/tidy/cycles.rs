@@ -46,11 +46,13 @@ fn root_segments(stream: TokenStream, depth: usize, found: &mut Vec<Ident>) {
 
 /// Reports every import that is part of a cycle, and every import that hides its module behind a re-export.
 fn violations(sources: &[Source], root: &str) -> Vec<Violation> {
-    let (mut modules, mut imports) = (BTreeSet::new(), Vec::new());
+    let mut modules = BTreeSet::new();
+    let mut imports = Vec::new();
     for source in sources {
         let Some(file) = source.path.strip_prefix(root).filter(|file| *file != "lib.rs") else { continue };
         let segments: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-        let (from, mut found) = (segments[0], Vec::new());
+        let from = segments[0];
+        let mut found = Vec::new();
         modules.insert(from);
         root_segments(tokens(&source.text), segments.len(), &mut found);
         let import = |to: &Ident| Import { from, to: to.to_string(), path: &source.path, line: to.span().start().line };
@@ -58,7 +60,8 @@ fn violations(sources: &[Source], root: &str) -> Vec<Violation> {
     }
     assert!(!modules.is_empty(), "no modules under {root}");
     let reaches = |start: &str, target: &str| {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![start];
         while let Some(module) = pending.pop() {
             let next = imports.iter().filter(|import| import.from == module).map(|import| import.to.as_str());
             pending.extend(next.filter(|next| seen.insert(*next)));

@@ -60,7 +60,8 @@ fn dependencies(name: &str, dev: bool) -> BTreeSet<String> {
     let packages = packages();
     let id = |name: &str| packages.iter().find(|p| p.name == name).map(|p| p.id.clone());
     let start = id(name).unwrap_or_else(|| panic!("{name} is a package"));
-    let (mut seen, mut open) = (BTreeSet::new(), vec![start.clone()]);
+    let mut seen = BTreeSet::new();
+    let mut open = vec![start.clone()];
     while let Some(at) = open.pop() {
         let node = list(&METADATA["resolve"]["nodes"]).iter().find(|n| text(&n["id"]) == at);
         for dep in node.map_or(&[][..], |n| list(&n["deps"])) {

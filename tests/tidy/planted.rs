@@ -12,7 +12,8 @@ fn side(hunk: &str, sign: char) -> String {
 
 #[test]
 fn every_planted_bug_applies() {
-    let (mut patched, mut violations) = (BTreeMap::new(), Vec::new());
+    let mut patched = BTreeMap::new();
+    let mut violations = Vec::new();
     for patch in &TREE.files {
         let name = patch.path.strip_prefix("simulations/planted/").and_then(|name| name.strip_suffix(".patch"));
         let Some(name) = name else { continue };

@@ -55,7 +55,8 @@ fn is_doc(attribute: TokenStream) -> bool {
 pub fn words<'c>(code: &'c str, word: &'c str) -> impl Iterator<Item = (usize, usize)> + 'c {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(word).filter_map(move |(at, _)| {
-        let (before, after) = (&code[..at], &code[at + word.len()..]);
+        let before = &code[..at];
+        let after = &code[at + word.len()..];
         let is_substring = (word.starts_with(is_word) && before.ends_with(is_word))
             || (word.ends_with(is_word) && after.starts_with(is_word));
         (!is_substring).then(|| (before.matches('\n').count() + 1, at))

@@ -20,7 +20,8 @@ fn main() {
     };
     let a = Array2::from_shape_simple_fn((SIDE, SIDE), &mut number);
     let b = Array2::from_shape_simple_fn((SIDE, SIDE), &mut number);
-    let (a_flat, b_flat) = (a.as_slice().expect("C order"), b.as_slice().expect("C order"));
+    let a_flat = a.as_slice().expect("C order");
+    let b_flat = b.as_slice().expect("C order");
     let shape = [SIDE; 3];
     let mut best = [0f64; 3];
     for round in 0..ROUNDS {
@@ -49,7 +50,8 @@ fn check(shape: [usize; 3], a: &[f64], b: &[f64], found: &[f64]) -> f64 {
 }
 
 fn gflops(run: impl FnOnce()) -> f64 {
-    let (wall, thread) = (Instant::now(), thread_time());
+    let wall = Instant::now();
+    let thread = thread_time();
     run();
     let took = match (thread, thread_time()) {
         (Some(before), Some(after)) => after - before,

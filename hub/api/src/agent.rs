@@ -164,7 +164,8 @@ impl Agent {
         let CommandConsent { projects, network, unconfined, secrets, volumes } = capabilities.commands.clone();
         let [secrets, volumes] = [secrets, volumes]
             .map(|offered| offered.iter().map(|(project, name)| format!("{project}:{name}")).collect());
-        let (reputation, worker) = (&world.verification.trust()[id], &world.scheduler.workers()[id]);
+        let reputation = &world.verification.trust()[id];
+        let worker = &world.scheduler.workers()[id];
         let chain = &world.aggregation.chains()[id];
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
             code: change.reason,
@@ -259,8 +260,10 @@ impl Agent {
     /// Lists the projects whose commands the agent runs, and on what terms.
     pub fn accepted_commands(&self) -> String {
         let AllowedCommands { projects, network, unconfined, secrets, volumes } = &self.commands;
-        let (has_secrets, secrets) = (!secrets.is_empty(), format!("; secrets {}", secrets.join(", ")));
-        let (has_volumes, volumes) = (!volumes.is_empty(), format!("; volumes {}", volumes.join(", ")));
+        let has_secrets = !secrets.is_empty();
+        let secrets = format!("; secrets {}", secrets.join(", "));
+        let has_volumes = !volumes.is_empty();
+        let volumes = format!("; volumes {}", volumes.join(", "));
         let terms = [
             (network, "; network allowed"),
             (unconfined, "; unconfined"),

@@ -82,7 +82,8 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
     let mut new = Value::Object(request_of(job));
     merge(&mut new, &patch.into());
     let new: JobRequest = serde_json::from_value(new).expect("a valid patch leaves a request valid");
-    let (labels, limits) = (new.labels.unwrap_or_default(), new.limits.unwrap_or_default());
+    let labels = new.labels.unwrap_or_default();
+    let limits = new.limits.unwrap_or_default();
     let priority = new.priority.unwrap_or(PRIORITY_DEFAULT);
 
     let mut changes = Vec::from_iter((new.name != job.name).then_some(JobChange::Name(new.name)));

@@ -101,7 +101,8 @@ impl Member {
 impl MemberFiles {
     /// Describes the progress in a few words.
     pub fn progress(&self) -> String {
-        let (present, total) = (grouped(self.total - self.missing), grouped(self.total));
+        let present = grouped(self.total - self.missing);
+        let total = grouped(self.total);
         if self.missing == 0 { total } else { format!("{present} of {total} ({} to go)", bytes(self.missing_bytes)) }
     }
 

@@ -222,7 +222,8 @@ mod tests {
         for (source, expected) in
             [(Some("holiday.v2.MOV"), "holiday.v2.mp4"), (Some("../x"), "x.mp4"), (None, "output.mp4")]
         {
-            let (digest, name) = (Digest([1; 32]).to_string(), source.map(String::from));
+            let digest = Digest([1; 32]).to_string();
+            let name = source.map(String::from);
             let input =
                 InputFile { field: "input".into(), digest, bytes: Some(9), name, media_type: OCTET_STREAM.into() };
             assert_eq!(output_name(&report, &output, &[input]), expected);

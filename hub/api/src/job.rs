@@ -67,8 +67,11 @@ impl TaskProgress {
     /// Counts a job's tasks. Returns `None` if its kind has none.
     pub fn of(job: &JobRecord) -> Option<TaskProgress> {
         job.tasks?;
-        let (total, succeeded, failed) = (job.shard_count, job.succeeded_task_count, job.failed_task_count);
-        let (unfinished, queued) = (total - succeeded - failed - job.cancelled_task_count, job.queued_count());
+        let total = job.shard_count;
+        let succeeded = job.succeeded_task_count;
+        let failed = job.failed_task_count;
+        let unfinished = total - succeeded - failed - job.cancelled_task_count;
+        let queued = job.queued_count();
         let running = if job.ended.is_some() { 0 } else { unfinished - queued };
         let cancelled = total - succeeded - failed - queued - running;
         Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })

@@ -58,7 +58,9 @@ pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
 pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
     let rest = text.strip_prefix("fk_").filter(|_| text.is_ascii()).ok_or(FORM)?;
     let mut parts = rest.rsplitn(3, '_');
-    let (tail, id, label) = (parts.next(), parts.next(), parts.next());
+    let tail = parts.next();
+    let id = parts.next();
+    let label = parts.next();
     let tail = tail.filter(|t| t.len() == SECRET_DIGITS + CHECK_DIGITS).ok_or(FORM)?;
     let id: KeyId = id.and_then(|i| i.parse().ok()).ok_or(FORM)?;
     label.filter(|l| !l.is_empty()).ok_or(FORM)?;

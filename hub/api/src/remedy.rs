@@ -348,7 +348,8 @@ impl From<Remedy> for Suggestion {
                 )
             }
             AllowProvider(project, provider) => {
-                let (project, provider) = (shell_word(&project), shell_word(provider.as_deref().unwrap_or("PROVIDER")));
+                let project = shell_word(&project);
+                let provider = shell_word(provider.as_deref().unwrap_or("PROVIDER"));
                 row!(
                     "allow a provider that you trust with your programs and data",
                     "forge project allow {project} {provider}"

@@ -109,10 +109,13 @@ impl Sweep {
     /// Builds the table from a sweep's jobs, oldest first, each with its numeric results.
     pub fn of(id: &str, jobs: Vec<(Job, Vec<(String, f64)>)>, as_of_index: u64) -> Sweep {
         let mut sweep = Sweep { id: id.into(), as_of_index, ..Sweep::default() };
-        let (mut row_of, mut results, mut spent) = (BTreeMap::new(), BTreeSet::new(), Credits(0));
+        let mut row_of = BTreeMap::new();
+        let mut results = BTreeSet::new();
+        let mut spent = Credits(0);
         for (job, numbers) in jobs {
             if sweep.rows.is_empty() {
-                (sweep.project, sweep.kind) = (job.project.clone(), job.kind.clone());
+                sweep.project = job.project.clone();
+                sweep.kind = job.kind.clone();
             }
             let size = job.labels.get(SIZE_LABEL).and_then(|size| size.parse().ok());
             sweep.size = sweep.size.max(size.unwrap_or(0));
@@ -161,7 +164,8 @@ mod tests {
     fn job(id: u64, state: JobState, labels: &[(&str, &str)], numbers: &[(&str, f64)]) -> (Job, Vec<(String, f64)>) {
         let labels = labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let mut job = Job::at_submission(JobId(id), &JobSubmitted { labels, ..JobSubmitted::default() }, Timestamp(0));
-        (job.state, job.credits.spent) = (state, "0.500000".into());
+        job.state = state;
+        job.credits.spent = "0.500000".into();
         job.ended_at = state.is_final().then(|| Timestamp(1500).to_string());
         (job, numbers.iter().map(|(name, value)| (name.to_string(), *value)).collect())
     }

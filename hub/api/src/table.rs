@@ -51,7 +51,9 @@ pub struct Column {
 impl Column {
     /// Returns a column that has the same name everywhere.
     pub fn new(role: Role, key: String, name: &str, is_numeric: bool) -> Column {
-        let (name, heading, label) = (name.into(), Some(name.into()), name.into());
+        let heading = Some(name.into());
+        let label = name.into();
+        let name = name.into();
         Column { key, name, heading, label, unit: "", role, is_numeric, is_wide: false }
     }
 
@@ -158,7 +160,9 @@ impl<R> Table<R> {
         let mut taken: BTreeSet<_> = built_in.flat_map(|one| one.heading.iter().chain([&one.name])).cloned().collect();
         for (Column { key, name, heading, label, .. }, _) in self.0.iter_mut().filter(|(column, _)| is_own(column)) {
             if !taken.insert(name.clone()) {
-                (*name, *heading, *label) = (key.clone(), Some(key.clone()), key.clone());
+                *name = key.clone();
+                *heading = Some(key.clone());
+                *label = key.clone();
                 taken.insert(key.clone());
             }
         }
@@ -175,7 +179,9 @@ impl Table<Task> {
                 table.add(column, move |task| Cell::of(own.of(task).cloned()));
             }
         };
-        let (mut table, status, measurement) = (Self(Vec::new()), Column::status, Column::measurement);
+        let mut table = Self(Vec::new());
+        let status = Column::status;
+        let measurement = Column::measurement;
         table.add(status("task", Some("TASK")), |task| Cell::of(task.task));
         add_own(&mut table, ColumnSource::Params, Role::Parameter);
         table.add(status("state", Some("STATE")), |task| Some(Cell::State(task.state.name())));
@@ -235,7 +241,9 @@ fn outputs(task: &Task) -> Option<Cell> {
 impl Table<SweepRow> {
     /// Returns the table of a sweep's jobs.
     pub fn of_sweep(sweep: &Sweep) -> Table<SweepRow> {
-        let (mut table, status, measurement) = (Self(Vec::new()), Column::status, Column::measurement);
+        let mut table = Self(Vec::new());
+        let status = Column::status;
+        let measurement = Column::measurement;
         table.add(status("job", Some("JOB")), |row| Cell::of(&*row.job));
         for name in sweep.parameters.clone() {
             let is_numeric =
@@ -270,7 +278,8 @@ mod tests {
     #[test]
     fn headings_are_distinct_and_cells_are_quoted() {
         let column = |source, name: &str| TaskColumn { source, name: name.into(), numeric: false };
-        let (params, fields) = (ColumnSource::Params, ColumnSource::Fields);
+        let params = ColumnSource::Params;
+        let fields = ColumnSource::Fields;
         let columns = [column(params, "state"), column(params, "n"), column(fields, "n"), column(fields, "note")];
         let object = |value: Value| value.as_object().cloned().unwrap_or_default();
         let task = Task {
@@ -279,7 +288,8 @@ mod tests {
             ..Task::default()
         };
         let table = Table::of_tasks(&TaskSummary { columns: columns.into(), ..TaskSummary::default() });
-        let (heading, row) = (table.csv_heading(), table.csv_rows(&[task]));
+        let heading = table.csv_heading();
+        let row = table.csv_rows(&[task]);
         assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
         assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,,\n");
     }

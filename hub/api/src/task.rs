@@ -164,7 +164,9 @@ impl Task {
         let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
         if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(TaskFailure::of)) {
             task.suggestions = remedy::of_task(row, cause);
-            (task.cause, task.signal, task.detail) = (Some(cause), signal, Some(detail));
+            task.cause = Some(cause);
+            task.signal = signal;
+            task.detail = Some(detail);
         }
         if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
             && let Some(result) = TaskResult::decode(bytes)
@@ -175,10 +177,12 @@ impl Task {
             task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
             task.exit_code = result.exit_code();
             task.fields = result.parsed_fields();
-            (task.duration_ms, task.cpu_ms) = (Some(mean(result.duration_ms)), Some(mean(result.cpu_ms)));
+            task.duration_ms = Some(mean(result.duration_ms));
+            task.cpu_ms = Some(mean(result.cpu_ms));
             task.peak_memory_bytes = result.sampled_memory_bytes();
             task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
-            (task.stdout_bytes, task.stderr_bytes) = (written(result.stdout), written(result.stderr));
+            task.stdout_bytes = written(result.stdout);
+            task.stderr_bytes = written(result.stderr);
             task.output_count = result.outputs.count() as u32;
         }
         let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
@@ -215,7 +219,8 @@ impl TaskFailure {
     }
 
     pub(crate) fn of_result(bytes: &[u8]) -> Option<TaskFailure> {
-        let (result, failure) = (TaskResult::decode(bytes)?, TaskFailure::new);
+        let result = TaskResult::decode(bytes)?;
+        let failure = TaskFailure::new;
         Some(match result.outcome {
             Outcome::NotStored(why) => failure(Cause::QuotaExceeded, &why),
             Outcome::Interrupted | Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),

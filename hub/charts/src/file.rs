@@ -25,7 +25,8 @@ pub fn chart(title: &str, chart: &Chart) -> String {
 
 /// Returns time series as an SVG document, one below the other.
 pub fn time_series(title: &str, lines: &Lines) -> String {
-    let (mut plots, mut top) = (Vec::new(), 0.0);
+    let mut plots = Vec::new();
+    let mut top = 0.0;
     for (chart, height) in lines.with_heights() {
         plots.push(html! {
             svg x=(GUTTER) y=(top) width=(PLOT_WIDTH) overflow="visible" { (plot(&chart.y_label, chart, height)) }
@@ -42,7 +43,8 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
     let content = html! {
         @if panels.iter().any(|panel| panel.bounds.is_some()) { defs { (PreEscaped(COASTLINES)) } }
         @for (index, panel) in panels.iter().enumerate() {
-            @let (x, y) = ((index % 2) as f64 * width, (index / 2) as f64 * height);
+            @let x = (index % 2) as f64 * width;
+            let y = (index / 2) as f64 * height;
             g transform={ "translate(" (px(x)) " " (px(y)) ")" } { (draw(panel)) }
         }
     };
@@ -53,7 +55,8 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
 fn document(title: &str, notes: &[String], (width, height): (f64, f64), content: Markup) -> String {
     let baseline = |line: usize| MARGIN + 12.0 + line as f64 * LINE_HEIGHT;
     let top = baseline(notes.len() + 1);
-    let (width, height) = (px(width + 2.0 * MARGIN), px(top + height + MARGIN));
+    let width = px(width + 2.0 * MARGIN);
+    let height = px(top + height + MARGIN);
     let svg = html! {
         svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height) viewBox={ "0 0 " (width) " " (height) }
             font-family="system-ui, sans-serif" font-size="12"

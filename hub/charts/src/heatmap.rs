@@ -63,9 +63,11 @@ impl Panels {
             return Err(format!("array `{}` does not have the expected layout", array.name));
         }
 
-        let (mut panels, mut statistics) = (Vec::new(), Statistics::default());
+        let mut panels = Vec::new();
+        let mut statistics = Statistics::default();
         for label in labels {
-            let (mut pixels, mut limit) = (vec![0.0; shown.len()], 0.0f64);
+            let mut pixels = vec![0.0; shown.len()];
+            let mut limit = 0.0f64;
             let mut next = shown.iter().peekable();
             let scanned = scan(&mut data, &header, raster.slice_len as u64, |first, values| {
                 statistics.add(values);
@@ -75,13 +77,15 @@ impl Panels {
                 }
             });
             scanned.map_err(unreadable)?;
-            let (columns, width) = (raster.columns.len(), if labels.len() == 1 { 480.0 } else { 400.0 });
+            let columns = raster.columns.len();
+            let width = if labels.len() == 1 { 480.0 } else { 400.0 };
             panels.push(Panel { label: label.clone(), pixels, columns, limit, bounds: raster.bounds, width });
         }
         scan(&mut data, &header, header.count() - drawn_len, |_, values| statistics.add(values)).map_err(unreadable)?;
 
         let Statistics { range, nan_count, infinite_count } = statistics;
-        let (mut notes, mut warnings) = (heatmaps.notes.clone(), Vec::new());
+        let mut notes = heatmaps.notes.clone();
+        let mut warnings = Vec::new();
         if *is_masked {
             notes.extend((nan_count > 0).then(|| "Masked points are grey".into()));
         } else {
@@ -113,7 +117,8 @@ pub(crate) fn scan(
     count: u64,
     mut each: impl FnMut(usize, &[f64]),
 ) -> std::io::Result<()> {
-    let (mut bytes, mut values) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut values = Vec::new();
     for first in (0..count).step_by(BLOCK_LEN as usize) {
         let length = BLOCK_LEN.min(count - first);
         bytes.resize((length * header.number.bytes()) as usize, 0);
@@ -161,7 +166,8 @@ impl Panel {
     /// document [`COASTLINES`](crate::COASTLINES).
     pub fn svg(&self, image_url: &str, coast_url: &str) -> Markup {
         let (width, height) = self.image_size();
-        let (bar_top, bar_width) = (ABOVE + height + 8.0, width.max(160.0));
+        let bar_top = ABOVE + height + 8.0;
+        let bar_width = width.max(160.0);
         let swatch_width = bar_width / f64::from(SWATCHES);
         let view = format!("0 0 {} {}", self.width, px(self.height()));
         html! {
@@ -211,9 +217,11 @@ fn colour(value: f64) -> [u8; 4] {
 /// Draws an image that covers `bounds` at `width` pixels, with coastlines and a graticule.
 fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_url: &str) -> Markup {
     // Cells centred on a pole extend beyond it.
-    let (south, north) = (bottom.max(-90.0), top.min(90.0));
+    let south = bottom.max(-90.0);
+    let north = top.min(90.0);
     let scale = width / (east - west);
-    let (x, y) = (|longitude: f64| px((longitude - west) * scale), |latitude: f64| px((north - latitude) * scale));
+    let x = |longitude: f64| px((longitude - west) * scale);
+    let y = |latitude: f64| px((north - latitude) * scale);
     // The coastlines span −180° to 180°, and a map may extend beyond that.
     let copies = [-360.0, 0.0, 360.0].into_iter().filter(|centre| west < centre + 180.0 && east > centre - 180.0);
     html! {

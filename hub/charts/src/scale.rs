@@ -24,7 +24,8 @@ impl Scale {
     /// Returns the position of a value, clamped to `0..=1`.
     pub fn share(&self, value: f64) -> f64 {
         let scaled = |value: f64| if self.is_log { value.max(f64::MIN_POSITIVE).ln() } else { value };
-        let (first, last) = (scaled(self.first), scaled(self.last));
+        let first = scaled(self.first);
+        let last = scaled(self.last);
         if last > first { ((scaled(value) - first) / (last - first)).clamp(0.0, 1.0) } else { 0.5 }
     }
 

@@ -50,7 +50,8 @@ impl Scatter {
             0 => Scale::spanning(values(0), self.is_x_log),
             count => Scale { first: -0.5, last: count as f64 - 0.5, is_log: false },
         };
-        let (y_scale, baseline) = (Scale::spanning(values(1), self.is_y_log), height - BOTTOM);
+        let y_scale = Scale::spanning(values(1), self.is_y_log);
+        let baseline = height - BOTTOM;
         let padded = |share: f64| PADDING + share * (1.0 - 2.0 * PADDING);
         let x = |value: f64| percent(padded(x_scale.share(value)));
         let y = |value: f64| px(baseline - padded(y_scale.share(value)) * (baseline - TOP));

@@ -62,7 +62,8 @@ impl Lines {
             let mut cells =
                 vec![if last == first { grouped(first) } else { format!("{}–{}", grouped(first), grouped(last)) }];
             for (line, bin) in lines.iter_mut().zip(bins) {
-                let (at, mean) = ((first + last) as f64 / 2.0, bin.sum / (last - first + 1) as f64);
+                let at = (first + last) as f64 / 2.0;
+                let mean = bin.sum / (last - first + 1) as f64;
                 line.points.push([at, mean]);
                 line.band.extend((width > 1).then_some([at, bin.min, bin.max]));
                 cells.push(rounded(mean));

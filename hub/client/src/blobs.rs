@@ -70,8 +70,8 @@ impl Client {
     /// Uploads a file under its name, resuming a partial upload if there is one, and counts the bytes in `sent`.
     /// Returns the file's size in bytes.
     pub async fn put_file(&self, digest: Digest, file: &Path, keep: Keep, sent: Arc<AtomicU64>) -> Result<u64> {
-        let (open, name) =
-            (File::open(file).map_err(Error::file(file))?, file.file_name().map(|name| name.to_string_lossy()));
+        let open = File::open(file).map_err(Error::file(file))?;
+        let name = file.file_name().map(|name| name.to_string_lossy());
         let bytes = open.metadata().map_err(Error::file(file))?.len();
         let options = UploadOptions { name: name.as_deref(), keep, sent };
         self.put(&format!("/v1/blobs/{digest}"), &Upload::File { file: open.into(), bytes }, options)
@@ -124,7 +124,8 @@ impl Client {
 
     /// Appends what `out` lacks, and verifies all of it.
     async fn download_rest(&self, path: &str, digest: &Digest, mut out: &File, file: &Path) -> Result<u64> {
-        let (mut hasher, failed) = (blake3::Hasher::new(), Error::file(file));
+        let mut hasher = blake3::Hasher::new();
+        let failed = Error::file(file);
         let start = hasher.update_reader(out).map_err(failed)?.count();
         let mut write = |chunk: &[u8]| hasher.write_all(chunk).and(out.write_all(chunk)).map_err(failed);
         self.receive(path, start..WHOLE.end, &mut write).await?;

@@ -164,7 +164,8 @@ impl Client {
     }
 
     async fn try_nodes(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
-        let (started, mut backoff) = (Instant::now(), BACKOFF_MIN);
+        let started = Instant::now();
+        let mut backoff = BACKOFF_MIN;
         loop {
             let round = self.round(request, failed);
             let answer = match self.deadline() {
@@ -242,7 +243,8 @@ impl Client {
         for (name, value) in [("if-match", &request.if_match), ("idempotency-key", &request.idempotency_key)] {
             http = value.iter().fold(http, |http, value| http.header(name, value));
         }
-        let (started, patience) = (Instant::now(), self.config.timeouts.attempt);
+        let started = Instant::now();
+        let patience = self.config.timeouts.attempt;
         let mut response = tokio::time::timeout(patience + request.wait, http.send()).await.or(Err(None))??;
         if request.wait.is_zero() {
             self.link.record_delay(started.elapsed());

@@ -29,7 +29,8 @@ impl Client {
     /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`].
     pub fn receive<'a>(&'a self, path: &'a str, range: Range<u64>, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let (link, mut rest) = (&self.link, range.clone());
+            let link = &self.link;
+            let mut rest = range.clone();
             let is_large = rest.end - rest.start >= MEASURED_BYTES_MIN;
             if is_large {
                 self.choose_node().await;
@@ -39,7 +40,8 @@ impl Client {
                 let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false) };
                 rest = first.download(self, path, sink).await?;
             }
-            let (bytes, end) = (rest.end - rest.start, rest.end);
+            let bytes = rest.end - rest.start;
+            let end = rest.end;
             let idle_count = link.downloads.available_permits().max(1) as u64;
             let step = bytes.div_ceil(idle_count).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
             let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN);
@@ -119,10 +121,11 @@ impl Piece {
     }
 
     async fn attempt(&mut self, transfer: &Transfer<'_>, sink: Sink<'_>) -> Result<()> {
-        let (link, range) = (&transfer.client.link, format!("bytes={}-{}", self.rest.start, self.until - 1));
+        let link = &transfer.client.link;
+        let range = format!("bytes={}-{}", self.rest.start, self.until - 1);
         let (http, _permit) = link.connection(self.until - self.rest.start, &link.downloads).await;
-        let (request, is_direct) =
-            (transfer.request_on(http, Method::GET).header("range", &range), link.accepts_store());
+        let request = transfer.request_on(http, Method::GET).header("range", &range);
+        let is_direct = link.accepts_store();
         let response = transfer.ask(request.header(DIRECT_HEADER, u16::from(is_direct))).await?;
         let Some(url) = header(&response, "location").filter(|_| is_direct && response.status().is_redirection())
         else {
@@ -144,13 +147,15 @@ impl Piece {
     }
 
     async fn read(&mut self, transfer: &Transfer<'_>, response: Response, sink: Sink<'_>) -> Result<()> {
-        let (mut skip, is_whole) = (0, response.status() == StatusCode::OK);
+        let mut skip = 0;
+        let is_whole = response.status() == StatusCode::OK;
         let size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
             self.cut_off(0);
             return Ok(());
         } else if is_whole {
-            (skip, self.until) = (self.rest.start, self.rest.end);
+            skip = self.rest.start;
+            self.until = self.rest.end;
         }
         let mut chunks = with_idle_timeout(successful(response).await?.bytes_stream(), STALL_TIMEOUT);
         self.cut_off(size.unwrap_or(WHOLE.end));
@@ -166,7 +171,8 @@ impl Piece {
             let skipped = skip.min(chunk.len() as u64);
             let count = (chunk.len() as u64 - skipped).min(self.until - self.rest.start);
             sink(&chunk[skipped as usize..][..count as usize])?;
-            (skip, self.rest.start) = (skip - skipped, self.rest.start + count);
+            skip -= skipped;
+            self.rest.start += count;
         }
         if is_whole {
             self.cut_off(0);

@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn bandwidth_adds_up_parallel_downloads_and_ignores_idle_time() {
-        let (link, start) = (Link::new(&Config::default()).expect("a link"), Instant::now());
+        let link = Link::new(&Config::default()).expect("a link");
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         for (bytes, second) in [(300, 0), (700, 0), (1000, 60)] {
             assert_eq!(link.bandwidth(), None);

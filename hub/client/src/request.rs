@@ -70,7 +70,8 @@ pub struct Response {
 impl Response {
     /// Reads a response to its end, whatever its status.
     pub async fn read(response: reqwest::Response) -> reqwest::Result<Response> {
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         Ok(Response { status, headers, bytes: response.bytes().await? })
     }
 

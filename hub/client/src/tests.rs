@@ -16,7 +16,8 @@ async fn node(responses: &[&str]) -> (String, JoinHandle<Vec<String>>) {
     let serve = async move {
         let mut heads = Vec::new();
         for response in responses {
-            let (mut socket, mut head) = (BufReader::new(listener.accept().await.expect("a client").0), String::new());
+            let mut socket = BufReader::new(listener.accept().await.expect("a client").0);
+            let mut head = String::new();
             while socket.read_line(&mut head).await.expect("a request") > 2 {}
             socket.write_all(response.as_bytes()).await.expect("an open connection");
             heads.push(head);
@@ -40,7 +41,8 @@ fn write() -> Request {
 
 #[tokio::test]
 async fn retry_reuses_its_idempotency_key_and_the_next_write_does_not() {
-    let ((first, dropped), (second, served)) = (node(&[""]).await, node(&[OK, OK]).await);
+    let (first, dropped) = node(&[""]).await;
+    let (second, served) = node(&[OK, OK]).await;
     let client = client(vec![first, second]);
     for _ in 0..2 {
         client.send(write()).await.expect("the second node responds");
@@ -71,7 +73,8 @@ async fn download_resumes_on_the_next_node_and_a_wrong_one_leaves_no_file() {
     const REST: &str =
         "HTTP/1.1 206 OK\r\nconnection: close\r\ncontent-range: bytes 3-5/6\r\ncontent-length: 3\r\n\r\ndef";
     let (second, served) = node(&[REST, OK]).await;
-    let (client, digest) = (client(vec![first, second]), Digest::of(b"abcdef"));
+    let client = client(vec![first, second]);
+    let digest = Digest::of(b"abcdef");
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("right");
     client.get_blob(&digest, &file).await.expect("both halves");
@@ -86,7 +89,8 @@ async fn download_resumes_on_the_next_node_and_a_wrong_one_leaves_no_file() {
 
 #[tokio::test]
 async fn hub_stands_in_for_a_store_that_fails_and_the_store_never_sees_the_key() {
-    let (wrong, forbidden) = (OK.replace("def", "abc"), OK.replace("200", "403"));
+    let wrong = OK.replace("def", "abc");
+    let forbidden = OK.replace("200", "403");
     for stored in [OK, &wrong, &forbidden, "", &OK[..OK.len() - 1]] {
         let (store, seen) = node(&[stored]).await;
         let redirect = format!("HTTP/1.1 307 Moved\r\nconnection: close\r\nlocation: {store}\r\n\r\n");
@@ -124,10 +128,12 @@ async fn frames_do_not_depend_on_where_chunks_end() {
 #[tokio::test]
 async fn interrupted_download_is_resumed_unless_it_is_damaged() {
     let rest = OK.replace("200 OK", "206 OK\r\ncontent-range: bytes 3-5/6");
-    let (whole, digest) = (OK.replace("3\r\n\r\n", "6\r\n\r\nabc"), Digest::of(b"abcdef"));
+    let whole = OK.replace("3\r\n\r\n", "6\r\n\r\nabc");
+    let digest = Digest::of(b"abcdef");
     for (start, responses) in [("abc", &[&*rest][..]), ("xyz", &[&*rest, &*whole])] {
         let directory = tempfile::tempdir().expect("a directory");
-        let (file, entries) = (directory.path().join("file"), || directory.path().read_dir().expect("a listing"));
+        let file = directory.path().join("file");
+        let entries = || directory.path().read_dir().expect("a listing");
         let broken = client(vec![node(&[&whole.replace("abcdef", start)]).await.0]);
         let half_saved = async {
             while !entries().flatten().any(|entry| entry.metadata().is_ok_and(|found| found.len() == 3)) {

@@ -39,7 +39,8 @@ pub(crate) struct Transfer<'a> {
 
 impl<'a> Transfer<'a> {
     pub fn new(client: &'a Client, path: &'a str) -> Transfer<'a> {
-        let (node, stay_until) = (client.current.load(Ordering::Relaxed), Instant::now());
+        let node = client.current.load(Ordering::Relaxed);
+        let stay_until = Instant::now();
         Transfer { client, path, node, stay_until, has_progressed: false, failures: None, problem: None }
     }
 
@@ -59,7 +60,8 @@ impl<'a> Transfer<'a> {
     /// Sends a request once, and returns the response whatever its status. `sent` counts the bytes of its body.
     pub async fn send(&self, request: RequestBuilder, sent: impl Fn() -> u64) -> Result<Response> {
         let stalled = async {
-            let (mut before, mut moved_at) = (sent(), Instant::now());
+            let mut before = sent();
+            let mut moved_at = Instant::now();
             while moved_at.elapsed() < RESPONSE_TIMEOUT {
                 sleep(LIVENESS_INTERVAL).await;
                 let is_alive = sent() != before
@@ -91,7 +93,9 @@ impl<'a> Transfer<'a> {
 
     /// Records progress. If only this node has it, `invested` is the time that it would take again on another.
     pub fn progress(&mut self, invested: Duration) {
-        (self.has_progressed, self.failures, self.problem) = (true, None, None);
+        self.has_progressed = true;
+        self.failures = None;
+        self.problem = None;
         self.stay_until = Instant::now() + invested.min(OUTAGE_MAX / 2);
     }
 
@@ -109,7 +113,8 @@ impl<'a> Transfer<'a> {
             true => OUTAGE_MAX,
             false => self.client.config.timeouts.unreachable,
         };
-        let (current, node_count) = (&self.client.current, self.client.config.nodes.len());
+        let current = &self.client.current;
+        let node_count = self.client.config.nodes.len();
         let error = match (self.problem.take(), error) {
             (Some(Error::Unavailable(mut all)), Error::Unavailable(last)) => {
                 all.no_response.extend(last.no_response);

@@ -87,7 +87,9 @@ impl Client {
             if contents.bytes() >= SPLIT_BYTES_MIN {
                 self.choose_node().await;
             }
-            let (transfer, started, mut reached) = (Transfer::new(self, path), Instant::now(), 0);
+            let transfer = Transfer::new(self, path);
+            let started = Instant::now();
+            let mut reached = 0;
             let mut upload = Uploading { transfer, contents, options, is_split: None };
             while let Err(error) = upload.attempt().await {
                 let sent = upload.options.sent.swap(0, Relaxed);
@@ -101,7 +103,8 @@ impl Client {
                         if matches!(problem.code, Code::DigestMismatch | Code::QuotaExceeded)
                             && upload.is_split == Some(true) =>
                     {
-                        (upload.is_split, reached) = (Some(false), 0);
+                        upload.is_split = Some(false);
+                        reached = 0;
                     }
                     error => upload.transfer.retry(error).await?,
                 }
@@ -121,7 +124,8 @@ struct Uploading<'a> {
 
 impl Uploading<'_> {
     async fn attempt(&mut self) -> Result<()> {
-        let (bytes, link) = (self.contents.bytes(), &self.transfer.client.link);
+        let bytes = self.contents.bytes();
+        let link = &self.transfer.client.link;
         if self.is_split != Some(true) {
             let offset = if bytes < RESUMED_BYTES_MIN { Some(0) } else { self.offset(None, bytes).await? };
             let Some(offset) = offset else { return Ok(()) };

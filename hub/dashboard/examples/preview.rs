@@ -64,7 +64,8 @@ async fn forward(State(hub): State<Hub>, request: Request) -> Response {
     let body = to_bytes(body, BODY_BYTES_MAX).await.unwrap_or_default();
     let proxied = hub.http.request(parts.method, format!("{}{}", hub.url, parts.uri)).headers(parts.headers).body(body);
     let Ok(upstream) = proxied.send().await else { return StatusCode::BAD_GATEWAY.into_response() };
-    let (status, headers) = (upstream.status(), upstream.headers().clone());
+    let status = upstream.status();
+    let headers = upstream.headers().clone();
     let bytes = upstream.bytes().await.unwrap_or_default();
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;

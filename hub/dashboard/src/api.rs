@@ -90,7 +90,8 @@ impl Api {
     /// Fetches every page of a list.
     pub async fn all<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, Problem> {
         let first = format!("{path}{}limit=500", if path.contains('?') { '&' } else { '?' });
-        let (mut all, mut next_page) = (Vec::new(), first.clone());
+        let mut all = Vec::new();
+        let mut next_page = first.clone();
         loop {
             let page: Page<T> = self.get(&next_page).await?;
             all.extend(page.data);
@@ -122,7 +123,8 @@ impl Api {
         idempotency_key: Option<&str>,
     ) -> Result<T, Problem> {
         let body = serde_json::to_string(body).expect("request bodies serialize to JSON");
-        let (path, started) = (path.to_string(), Instant::now());
+        let path = path.to_string();
+        let started = Instant::now();
         let generated = || format!("page-{}-{}", self.now().0, Digest::of(format!("{path} {body}").as_bytes()).hex());
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

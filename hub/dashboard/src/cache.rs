@@ -29,7 +29,8 @@ impl ResponseCache {
 
     /// Caches the response to a request that was sent at `started`, unless the cache is full.
     pub fn insert(&self, key: String, body: Bytes, started: Instant) {
-        let (mut entries, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         if entries.len() >= ENTRIES_MAX {
             entries.retain(|_, entry| now < entry.expires);
         }

@@ -44,7 +44,8 @@ impl Throttle {
 
     /// Records the render time of a page.
     pub fn record(&self, took: Duration) {
-        let (took, mean) = (took.as_micros().min(10_000_000) as u32, self.page_us.load(Ordering::Relaxed));
+        let took = took.as_micros().min(10_000_000) as u32;
+        let mean = self.page_us.load(Ordering::Relaxed);
         // Concurrent updates can overwrite each other, which is harmless for an average.
         self.page_us.store(mean - mean / 16 + took / 16, Ordering::Relaxed);
     }

@@ -40,7 +40,8 @@ pub type PageResult = Result<Response, PageError>;
 /// Rejects cross-site forms, renders errors as pages and adds the security headers.
 pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let started = Instant::now();
-    let (theme, fetch_site) = (theme(request.headers()), request.headers().get(SEC_FETCH_SITE).cloned());
+    let theme = theme(request.headers());
+    let fetch_site = request.headers().get(SEC_FETCH_SITE).cloned();
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path_and_query().filter(|_| is_read).map_or("/", |path| path.as_str()).to_string();
     let rejection = if !is_read && !is_same_origin(&request) {

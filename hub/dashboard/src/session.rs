@@ -108,7 +108,10 @@ impl FromRequestParts<Arc<Site>> for Session {
         };
         api.project = project.as_ref().map(|project| project.id.clone()).filter(|id| key.project.as_ref() != Some(id));
         let zone = cookie(&parts.headers, "forge-zone");
-        let (mut project, mut index, mut clock, mut past) = (project, index, Clock::new((node.now)(), zone), None);
+        let mut project = project;
+        let mut index = index;
+        let mut clock = Clock::new((node.now)(), zone);
+        let mut past = None;
         // An exported log is always shown as a past state, by default at its last event.
         let requested = time_travel::at_parameter(&parts.uri).or_else(|| node.is_export.then(|| index.to_string()));
         if let Some(requested) = requested {

@@ -43,7 +43,8 @@ fn with_at(path: &str, at: Option<&str>) -> String {
 /// An ID is the index of the event that created the object.
 pub fn at_creation(path: &str) -> Option<String> {
     let mut parts = path.split(['/', '?']).skip(1);
-    let (collection, id) = (parts.next()?, parts.next()?);
+    let collection = parts.next()?;
+    let id = parts.next()?;
     let index = id.get(1..).filter(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))?;
     let url = format!("/{collection}/{id}?at={index}");
     (url != path).then_some(url)

@@ -29,7 +29,8 @@ impl Tokens {
 
     /// Returns a new token. `secret` must be random.
     pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
-        let (mut entries, owner) = (self.entries(), key::parse(key).ok().map(|key| key.id));
+        let mut entries = self.entries();
+        let owner = key::parse(key).ok().map(|key| key.id);
         let own = Vec::from_iter((0..entries.len()).filter(|at| entries[*at].owner == owner));
         if own.len() >= TOKENS_PER_KEY_MAX {
             entries.remove(own[0]);
@@ -42,7 +43,8 @@ impl Tokens {
     }
 
     pub fn get(&self, token: &str, now: Timestamp) -> Option<Entry> {
-        let (mut entries, digest) = (self.entries(), Digest::of(token.as_bytes()));
+        let mut entries = self.entries();
+        let digest = Digest::of(token.as_bytes());
         entries.retain(|entry| entry.expires_at.is_none_or(|end| now < end));
         entries.iter().find(|entry| entry.digest == digest).cloned()
     }

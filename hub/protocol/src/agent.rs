@@ -224,7 +224,8 @@ impl AgentSession {
             if !is_recovered && (self.had_session || welcome.position <= self.position) {
                 return Err(ChainFault::Differs { own_position: self.position, hub_position: welcome.position });
             }
-            (self.position, self.chain) = (welcome.position, welcome.chain);
+            self.position = welcome.position;
+            self.chain = welcome.chain;
         }
         self.incarnation = welcome.incarnation;
         // Job IDs recur after a recovery.
@@ -355,7 +356,8 @@ impl AgentSession {
             self.unsigned.get_or_insert((now, lease.job));
             self.last_ack = now;
             if lease.job > self.newest_job {
-                (self.newest_job, self.signs_promptly) = (lease.job, true);
+                self.newest_job = lease.job;
+                self.signs_promptly = true;
             }
         }
     }

@@ -48,7 +48,8 @@ impl BlockHasher {
             }
             let (part, rest) = bytes.split_at(bytes.len().min((BLOCK_BYTES - filled) as usize));
             self.block.update(part);
-            (self.offset, bytes) = (self.offset + part.len() as u64, rest);
+            self.offset += part.len() as u64;
+            bytes = rest;
         }
     }
 

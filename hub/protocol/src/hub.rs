@@ -257,7 +257,8 @@ impl HubSession {
     /// Frees the buffers of an idle session.
     pub fn release_memory(&mut self) {
         // An empty `BTreeMap` may still hold an allocated node.
-        (self.attempts, self.in_flight) = (BTreeMap::new(), BTreeMap::new());
+        self.attempts = BTreeMap::new();
+        self.in_flight = BTreeMap::new();
         self.actions = VecDeque::new();
         self.deliveries = VecDeque::new();
         self.others = VecDeque::new();
@@ -326,7 +327,8 @@ impl HubSession {
             _ => {}
         }
         if !matches!(reply, LeaderReply::Retry) {
-            (self.retry_at, self.retry_ms) = (Now(0), RETRY_MS_MIN);
+            self.retry_at = Now(0);
+            self.retry_ms = RETRY_MS_MIN;
         }
         match reply {
             LeaderReply::Retry => self.submit_again(submission, now),

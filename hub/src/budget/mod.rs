@@ -130,10 +130,12 @@ impl Budget {
     ) -> Result<T, WorkError> {
         let stop = CancellationToken::new();
         let _stop_on_drop = stop.clone().drop_guard();
-        let (work, mut bytes) = (Arc::new(work), UNRESERVED_BYTES_MAX);
+        let work = Arc::new(work);
+        let mut bytes = UNRESERVED_BYTES_MAX;
         loop {
             let permit = self.queue.admit(lane, bytes).await.ok_or(WorkError::QueueFull)?;
-            let (work, meter) = (work.clone(), Meter::new(permit.bytes(), stop.clone()));
+            let work = work.clone();
+            let meter = Meter::new(permit.bytes(), stop.clone());
             let attempt = move || {
                 let _permit = permit;
                 let outcome = work(&meter);

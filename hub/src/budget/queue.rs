@@ -142,7 +142,8 @@ impl Queue {
     /// If `bytes` exceeds [`Queue::bytes_max`].
     pub async fn admit(&self, lane: Lane, bytes: u64) -> Option<Permit> {
         assert!(bytes <= self.bytes_max(), "work that can never fit must not queue");
-        let (limits, units) = (self.limits(lane), bytes.div_ceil(UNIT_BYTES));
+        let limits = self.limits(lane);
+        let units = bytes.div_ceil(UNIT_BYTES);
         let _waiting = limits.waiting.try_acquire().ok()?;
         let running = acquire(&limits.running, 1).await;
         let shared = async {

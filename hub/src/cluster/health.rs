@@ -43,7 +43,8 @@ impl Peers {
         let voters = || status.members.iter().filter(|member| member.voter).map(|member| member.node);
         let stays = |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
         let healthy = voters().filter(stays).filter(|node| self.state_of(*node, seen, status) == MemberState::Healthy);
-        let (size, healthy) = (voters().count() as u64 / 2 + 1, healthy.count() as u64);
+        let size = voters().count() as u64 / 2 + 1;
+        let healthy = healthy.count() as u64;
         Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) }
     }
 }

@@ -72,7 +72,8 @@ async fn maintain(peers: &Peers, metrics: &Metrics) {
     let hub = &peers.hub;
     // Events replayed after a restart are not counted.
     let mut counted = hub.read(|w| w.head);
-    let (mut silent, mut stalled) = (BTreeMap::new(), BTreeSet::new());
+    let mut silent = BTreeMap::new();
+    let mut stalled = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = hub.log().status();
@@ -179,7 +180,8 @@ fn log_stalled_nodes(status: &Status, stalled: &mut BTreeSet<NodeId>) {
 /// Logs once when a node stops responding without having announced a shutdown, and once when it recovers.
 fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId, (Instant, bool)>) {
     for member in &status.members {
-        let (node, address) = (member.node, &member.address);
+        let node = member.node;
+        let address = &member.address;
         let is_silent = is_lost(member, status);
         if peers.statuses().is_stopped(node) {
             // Once it is started again, it gets as much time as a new node.

@@ -95,7 +95,8 @@ mod tests {
                 "x" => (None, Some(10), None),
                 other => panic!("unknown suffix: {other}"),
             };
-            let (voter, stalled_ms) = (matches!(kind, "" | "-" | "s"), if kind == "s" { 8_000 } else { 0 });
+            let voter = matches!(kind, "" | "-" | "s");
+            let stalled_ms = if kind == "s" { 8_000 } else { 0 };
             PeerStatus { node, address: "a".into(), voter, matched, lag, heard_ms, stalled_ms }
         };
         let members: Vec<PeerStatus> = words.split(' ').map(member).collect();

@@ -50,7 +50,9 @@ impl JobCache {
         let (job, plan, shard) = self.job(hub, lease)?;
         let mut resources = job.stage.demand_of(lease.shard).resources();
         let terms = |world: &World| {
-            let (work, job, task) = (world.scheduler.work(lease.job)?, world.jobs.get(lease.job)?, lease.shard);
+            let work = world.scheduler.work(lease.job)?;
+            let job = world.jobs.get(lease.job)?;
+            let task = lease.shard;
             let stage = job.stage_of(task)?;
             let needed = stage
                 .demand
@@ -257,7 +259,8 @@ impl BlobChecks {
     ) -> Result<(Vec<u8>, Checks), Fault> {
         let hub = &dispatcher.hub;
         let BlobChecks { job, id, plan, shard } = self;
-        let (spec, project) = (job.spec.clone(), job.submitted.project);
+        let spec = job.spec.clone();
+        let project = job.submitted.project;
         let kept = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded them through another node, so catch up first.
         if !kept()? && hub.barrier().await.is_err() {
@@ -266,7 +269,8 @@ impl BlobChecks {
         if !kept()? {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
-        let (adapter, bytes) = (job.adapter, result.clone());
+        let adapter = job.adapter;
+        let bytes = result.clone();
         let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &bytes, blobs);
         let bits = super::checks::run(&dispatcher, (project, id), Digest::of(&result), check).await?;
         Ok((result, Checks { bits: checks.bits | bits }))
@@ -296,8 +300,8 @@ impl Job {
 
     /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.
     fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> Result<bool, Fault> {
-        let (owner, named) =
-            (Owner::Job(self.submitted.project, id), self.adapter.result_blobs(&self.spec, plan, result));
+        let owner = Owner::Job(self.submitted.project, id);
+        let named = self.adapter.result_blobs(&self.spec, plan, result);
         let held =
             named.iter().try_fold(true, |all, digest| owner.bytes_of(hub, digest).map(|bytes| all && bytes.is_some()));
         held.map_err(|error| Fault::new(UNREADABLE, error.to_string()))

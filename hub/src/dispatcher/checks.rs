@@ -32,11 +32,13 @@ pub async fn run(
         fail_job(hub, job).await;
         return Err(Fault::new("effect-crashed", ""));
     }
-    let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
+    let shared = dispatcher.clone();
+    let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
         let _running = shared.crashes.mark(id);
         let mut view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
-        (view.retry_for, view.owner) = (STORAGE_TIMEOUT, Owner::Job(project, job));
+        view.retry_for = STORAGE_TIMEOUT;
+        view.owner = Owner::Job(project, job);
         check(&meter.watch(&view))
     };
     let checked = async {

@@ -65,7 +65,8 @@ pub(super) async fn join<C: Connection>(
     if !fits {
         return Err(CloseCode::Protocol);
     }
-    let (slots, capabilities) = (hello.slots, capabilities(hello.capabilities.clone()));
+    let slots = hello.slots;
+    let capabilities = capabilities(hello.capabilities.clone());
     let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
     if is_same_incarnation {
         check_for_copies(hub, &hello)?;
@@ -101,7 +102,8 @@ pub(super) async fn join<C: Connection>(
     // Register before reading the state, so that no later event is missed.
     let registered = sessions.register(agent, index, connection.clone());
     let welcome = welcome(hub, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
-    let (epoch, position) = (welcome.epoch, welcome.position);
+    let epoch = welcome.epoch;
+    let position = welcome.position;
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
     // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;

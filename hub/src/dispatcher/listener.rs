@@ -81,7 +81,8 @@ impl AgentListener {
                     } else if let Some(incoming) = HANDSHAKES.admit(incoming, in_progress) {
                         let counted = Arc::clone(&handshakes);
                         let incoming = Box::new(incoming);
-                        let (dispatcher, stop) = (dispatcher.clone(), stop.clone());
+                        let dispatcher = dispatcher.clone();
+                        let stop = stop.clone();
                         tasks.spawn(async move {
                             let Some(connection) = Box::pin(handshake(*incoming)).await else { return };
                             drop(counted);
@@ -129,7 +130,8 @@ impl Tunnels {
         stop: CancellationToken,
     ) {
         let (endpoint, carry) = tunnel::endpoint(Some(self.config), sink, messages);
-        let (served, hub) = (CancellationToken::new(), self.dispatcher.hub.clone());
+        let served = CancellationToken::new();
+        let hub = self.dispatcher.hub.clone();
         let serve = async {
             let _on_return = served.drop_guard_ref();
             let connection = Box::pin(handshake(endpoint.accept().await?)).await?;

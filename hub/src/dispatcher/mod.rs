@@ -84,7 +84,9 @@ impl Dispatcher {
     /// Spawns crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is
     /// cancelled.
     pub fn spawn_background_tasks(&self, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
-        let (hub, sessions, stop) = (self.hub.clone(), self.sessions.clone(), stop.clone());
+        let hub = self.hub.clone();
+        let sessions = self.sessions.clone();
+        let stop = stop.clone();
         let crashes = self.crashes.clone();
         tasks.spawn(async move {
             let work = futures::future::join5(

@@ -129,7 +129,8 @@ impl Sessions {
         let shared = Arc::new(Shared::default());
         let read_log = logs::reader(connection.clone());
         let is_tunnelled = connection.is_tunnelled();
-        let (rtt, observed) = (Box::new(move || connection.rtt()), None);
+        let rtt = Box::new(move || connection.rtt());
+        let observed = None;
         let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, is_tunnelled, read_log, observed };
         let mut table = self.lock();
         if table.entries.get(&agent).is_none_or(|known| known.joined < joined) {
@@ -311,7 +312,8 @@ mod tests {
     fn queue_overflow_is_reported_to_the_session() {
         let (sender, mut events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
-        let (rtt, observed) = (Box::new(Duration::default), None);
+        let rtt = Box::new(Duration::default);
+        let observed = None;
         let read_log: LogReader = Box::new(|_| Box::pin(async { None }));
         let mut entry = Entry {
             joined: EventIndex(1),

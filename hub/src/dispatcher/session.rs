@@ -346,7 +346,8 @@ impl<'a, C: Connection> Session<'a, C> {
         if self.hub.is_stalled() {
             return self.end(CloseCode::Unavailable);
         }
-        let (who, place) = ((self.agent, self.epoch), (self.hub.node(), self.joined));
+        let who = (self.agent, self.epoch);
+        let place = (self.hub.node(), self.joined);
         let seen = self.hub.read(|world| resume::live_leases(world, who, place));
         match seen {
             Ok((as_of, leases)) => {

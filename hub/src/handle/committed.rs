@@ -262,7 +262,8 @@ impl Machine for CommittedWorld {
     }
 
     fn freeze(&self) -> FrozenState {
-        let (world, retired) = (self.read(World::clone), self.retired.clone());
+        let world = self.read(World::clone);
+        let retired = self.retired.clone();
         Box::new(move |out| retired.sync(world.head).and_then(|()| encode(&world, out)))
     }
 

@@ -78,7 +78,8 @@ impl Hub {
         requests: mpsc::Sender<Request>,
         forwarder: Forwarder,
     ) -> Hub {
-        let (leader_health, progress) = (LeaderHealth::default(), ProgressTable::default());
+        let leader_health = LeaderHealth::default();
+        let progress = ProgressTable::default();
         let unknown_keys = RateLimiter::direct(Quota::per_second(UNKNOWN_KEYS_PER_SECOND));
         Hub(Arc::new(Inner {
             node,

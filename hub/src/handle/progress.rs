@@ -29,7 +29,8 @@ impl ProgressTable {
 
     /// Adds reports from an agent or from another node.
     pub fn merge(&self, reports: Vec<(LeaseId, AttemptProgress)>) {
-        let (mut attempts, mut has_changed) = (self.attempts(), false);
+        let mut attempts = self.attempts();
+        let mut has_changed = false;
         for (lease, report) in reports {
             let known = attempts.get(&lease).copied();
             if known.is_some() || attempts.len() < ATTEMPTS_MAX {

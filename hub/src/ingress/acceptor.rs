@@ -27,7 +27,9 @@ impl<S: Send + 'static> Accept<TcpStream, S> for Acceptor {
     type Future = BoxFuture<'static, io::Result<(Self::Stream, Self::Service)>>;
 
     fn accept(&self, tcp: TcpStream, service: S) -> Self::Future {
-        let (accepted, tls, is_plain) = (self.connections.accept(tcp, service), self.tls.clone(), self.is_plain);
+        let accepted = self.connections.accept(tcp, service);
+        let tls = self.tls.clone();
+        let is_plain = self.is_plain;
         Box::pin(async move {
             let (mut stream, service) = accepted.await?;
             if is_plain && stream.peek().await? != HANDSHAKE {

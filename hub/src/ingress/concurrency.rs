@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn project_at_its_limit_does_not_starve_others() {
         let limits = ConcurrencyLimits::new();
-        let (greedy, other) = (Some(ProjectId(4)), Some(ProjectId(5)));
+        let greedy = Some(ProjectId(4));
+        let other = Some(ProjectId(5));
         let mut held: Vec<_> = std::iter::from_fn(|| limits.acquire_in_project(greedy).ok()).collect();
         assert_eq!(held.len(), 2048);
         let rejected = limits.acquire_in_project(greedy).expect_err("the limit is exceeded").0;

@@ -254,7 +254,8 @@ impl Connections {
     pub async fn sweep(self, stop: CancellationToken) {
         let mut interval = tokio::time::interval(SWEEP_INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
-            let (now, open) = (Instant::now(), self.open());
+            let now = Instant::now();
+            let open = self.open();
             for connection in open.connections.values() {
                 let timeout = match connection.is_authenticated.load(Ordering::Relaxed) {
                     true => AUTHENTICATED_TIMEOUT,

@@ -147,7 +147,8 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     let connection = request.extensions_mut().remove::<Arc<Connection>>();
     let busy = connection.clone().map(BusyGuard::new);
     let id = request_id(request.headers(), &rest);
-    let (method, path) = (request.method().clone(), truncated(request.uri().path()).to_string());
+    let method = request.method().clone();
+    let path = truncated(request.uri().path()).to_string();
     let route = request.extensions().get::<MatchedPath>().map_or("unmatched", |p| p.as_str()).to_string();
     let is_surplus = connection.as_ref().is_some_and(|connection| connection.is_surplus);
     let caller = Caller::default();
@@ -345,7 +346,9 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     }
     let ms = took.as_millis() as u64;
     let key = record.key.map(|k| k.to_string());
-    let (id, method, path) = (record.id, truncated(record.method.as_str()), record.path);
+    let id = record.id;
+    let method = truncated(record.method.as_str());
+    let path = record.path;
     match record.code {
         // Anyone can trigger these lines, so they are rate-limited to keep them from filling the disk.
         _ if record.key.is_none() && rest.unauthenticated_audit.check().is_err() => {}

@@ -73,8 +73,10 @@ impl Remaining {
     /// Sets the `RateLimit` and `RateLimit-Policy` headers.
     pub fn write(self, headers: &mut HeaderMap) {
         let Remaining { limits, key, project } = self;
-        let (per_key, per_project) = (limits.requests_per_key, limits.requests_per_project);
-        let (mut policy, mut left) = (format!("\"key\";q={per_key};w=1"), format!("\"key\";r={key};t=1"));
+        let per_key = limits.requests_per_key;
+        let per_project = limits.requests_per_project;
+        let mut policy = format!("\"key\";q={per_key};w=1");
+        let mut left = format!("\"key\";r={key};t=1");
         if let Some(project) = project {
             policy += &format!(", \"project\";q={per_project};w=1");
             left += &format!(", \"project\";r={project};t=1");
@@ -104,7 +106,9 @@ mod tests {
         let set =
             LimitsConfig { requests_per_key: limit(3), requests_per_project: limit(4), ..LimitsConfig::default() };
         let rates = RateLimits::new(RestLimits::of(&set, 100));
-        let (one, other, project) = (KeyId(1), KeyId(2), Some(ProjectId(4)));
+        let one = KeyId(1);
+        let other = KeyId(2);
+        let project = Some(ProjectId(4));
         let first = rates.count(one, project);
         assert!(first.1.is_ok());
         let mut headers = HeaderMap::new();

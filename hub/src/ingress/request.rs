@@ -72,7 +72,9 @@ impl FromRequestParts<RestState> for ApiRequest {
             checked = check().0;
         }
         let key = checked.map_err(unauthenticated)?;
-        let (key_project, access, tenant) = (key.project, Access::of(&key), key.tenant());
+        let key_project = key.project;
+        let access = Access::of(&key);
+        let tenant = key.tenant();
         let (remaining, counted) = rest.rate_limits.count(presented.id, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.set_key(presented.id);

@@ -67,14 +67,16 @@ async fn create_offline(offline: &OfflineLog, node: NodeId, dir: &Path) -> Resul
     if !offline.is_sole_voter() {
         return Err(AdminKeyError::Stopped(node));
     }
-    let (world, secret) = (offline.lead().await?, Clock::system().random());
+    let world = offline.lead().await?;
+    let secret = Clock::system().random();
     let facts = vec![fact(&world, &secret)];
     let index = offline.commit(world, facts).await?;
     save(dir, index, &secret).map_err(|source| AdminKeyError::File { path: dir.join(ADMIN_KEY_FILE), source })
 }
 
 async fn request(node: NodeId, dir: &Path) -> Result<(), AdminKeyError> {
-    let (path, deadline) = (dir.join(REQUEST_FILE), Instant::now() + REQUEST_TIMEOUT);
+    let path = dir.join(REQUEST_FILE);
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     fs::write(&path, "").map_err(|source| AdminKeyError::File { path: path.clone(), source })?;
     while path.exists() {
         if Instant::now() >= deadline && fs::remove_file(&path).is_ok() {
@@ -113,7 +115,8 @@ pub(super) async fn serve(hub: Hub, dir: PathBuf) {
 
 /// Returns a key like the cluster's first one.
 fn fact(world: &World, secret: &Secret) -> Fact {
-    let (scopes, project) = (Scope::ALL.to_vec(), world.tenants.project(PROJECT).map(|_| PROJECT));
+    let scopes = Scope::ALL.to_vec();
+    let project = world.tenants.project(PROJECT).map(|_| PROJECT);
     KeyCreated { label: LABEL.into(), scopes, project, provider: None, expires_at: None, digest: key::digest(secret) }
         .into()
 }

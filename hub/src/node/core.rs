@@ -94,7 +94,8 @@ pub fn start(parts: CoreParts) -> Core {
         metrics.clone(),
         resources.rest,
     );
-    let (peers, sessions) = (Peers::new(hub.clone(), transport, resources.log_dir), dispatcher.sessions().clone());
+    let peers = Peers::new(hub.clone(), transport, resources.log_dir);
+    let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agent_logs(move |agent, request| sessions.read_log(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics)));

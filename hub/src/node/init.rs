@@ -109,7 +109,8 @@ impl Directory for NoPeers {
 /// [`InitError`].
 pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<Founded, InitError> {
     let new_dir = NewDir::new(dir)?;
-    let (identity, clock) = (prepare(dir)?, Clock::system());
+    let identity = prepare(dir)?;
+    let clock = Clock::system();
     let ca = settings.ca.add_to(RestCa::generate()?, &settings.tls)?;
     let file = node_file(NodeId(1).to_string(), cluster_name.to_owned(), settings);
     let addresses = file.addresses()?;

@@ -173,7 +173,8 @@ impl Node {
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
         let log_thread = LogThread::start().map_err(NodeError::Thread)?;
-        let (ca, serves_tls) = (certificates.ca.subscribe(), !file.plain_rest);
+        let ca = certificates.ca.subscribe();
+        let serves_tls = !file.plain_rest;
         let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
         let resources = NodeResources { bucket, rest: Some(rest), ..NodeResources::default() };
         let opening =
@@ -208,7 +209,9 @@ impl Node {
         tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
         tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
         tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
-        let (owner, cluster_name, ca) = (hub.clone(), file.cluster_name.clone(), certificates.ca.subscribe());
+        let owner = hub.clone();
+        let cluster_name = file.cluster_name.clone();
+        let ca = certificates.ca.subscribe();
         tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| {
             let ca = ca.borrow().clone();
             let secrets =
@@ -227,12 +230,14 @@ impl Node {
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
         let addresses = NodeFile { listen, ..file.clone() }.addresses()?;
         let (refuse, refusal) = watch::channel(None);
-        let (peers, announced) = (services.peers.clone(), addresses.clone());
+        let peers = services.peers.clone();
+        let announced = addresses.clone();
         let seeds: Vec<NodeId> = seed_nodes(&file).iter().map(|seed| seed.node).collect();
         tasks.spawn(run_until(listeners.clone(), async move {
             refuse.send_replace(Some(peers.announce(announced, seeds).await));
         }));
-        let (name, plain_rest) = (file.cluster_name.clone(), file.plain_rest);
+        let name = file.cluster_name.clone();
+        let plain_rest = file.plain_rest;
         let dir = dir.to_owned();
         Ok(Node {
             hub,

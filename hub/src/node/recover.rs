@@ -96,7 +96,8 @@ impl From<OfflineError> for RecoverError {
 /// [`RecoverError`], including when another node is still reachable and `force` is not set. It is safe to retry.
 pub async fn recover(dir: &Path, force: bool) -> Result<Recovered, RecoverError> {
     let file = NodeFile::load(dir)?;
-    let (mark, poison) = (dir.join(MARK_FILE), dir.join(LOG_DIR).join(POISON_FILE));
+    let mark = dir.join(MARK_FILE);
+    let poison = dir.join(LOG_DIR).join(POISON_FILE);
     let aside = poison.with_extension("before");
     let bad = |path: &Path| {
         let path = path.to_owned();
@@ -135,7 +136,8 @@ async fn make_only_member(
     failed: bool,
     changed: &mut bool,
 ) -> Result<Recovered, RecoverError> {
-    let (node, addresses) = (file.node(dir)?, file.addresses()?);
+    let node = file.node(dir)?;
+    let addresses = file.addresses()?;
     let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
     let offline = OfflineLog::open(node, dir).await?;
     let mut others = offline.committed.read(SeedNode::all);
@@ -159,7 +161,8 @@ async fn make_only_member(
     let offline = OfflineLog::open(node, dir).await?;
     let recovered = async {
         let world = offline.lead().await?;
-        let (last, at) = (EventIndex(world.head.events), world.at);
+        let last = EventIndex(world.head.events);
+        let at = world.at;
         let (incarnation, removed) = new_incarnation(&offline, world, Vec::new()).await?;
         let status = offline.log.status();
         // After a storage failure, it cannot be assumed that every event is readable.
@@ -179,7 +182,8 @@ pub(super) async fn new_incarnation(
     world: World,
     mut facts: Vec<Fact>,
 ) -> Result<(EventIndex, Vec<NodeId>), OfflineError> {
-    let (node, wall) = (offline.log.status().node, Clock::system().now());
+    let node = offline.log.status().node;
+    let wall = Clock::system().now();
     let incarnation = EventIndex(world.head.events + SKIPPED_MIN + wall.since(world.at).0 * SKIPPED_PER_MS);
     let removed = world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect();
     facts.insert(0, ClusterRecovered { node, wall, incarnation }.into());

@@ -94,7 +94,8 @@ pub async fn restore(
     allow_incomplete: bool,
 ) -> Result<Restored, RestoreError> {
     let old = NodeFile::load(&backup.dir)?;
-    let (node, identity) = (old.node(&backup.dir)?, Identity::load(&backup.dir.join(IDENTITY_FILE))?);
+    let node = old.node(&backup.dir)?;
+    let identity = Identity::load(&backup.dir.join(IDENTITY_FILE))?;
     let new_dir = NewDir::new(dir)?;
     let own_ca = settings.ca.clone();
     // The object store is not carried over: if the old cluster still runs, each would delete the other's blobs.
@@ -131,7 +132,8 @@ pub async fn restore(
     // Written last, so that an interrupted restore cannot be started.
     file.save(dir)?;
     new_dir.keep();
-    let (objects_missing, had_object_store) = (missing.len(), old.blobs.is_some());
+    let objects_missing = missing.len();
+    let had_object_store = old.blobs.is_some();
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })
 }
 
@@ -151,7 +153,8 @@ fn check_objects(backup: &Backup, allow_incomplete: bool) -> Result<BTreeSet<Dig
 }
 
 fn copy_blob(from: &Path, to: &BlobDir) -> io::Result<()> {
-    let (mut reader, mut blob) = (BufReader::with_capacity(COPY_BYTES, File::open(from)?), to.create()?);
+    let mut reader = BufReader::with_capacity(COPY_BYTES, File::open(from)?);
+    let mut blob = to.create()?;
     while !reader.fill_buf()?.is_empty() {
         blob.append(reader.buffer())?;
         reader.consume(COPY_BYTES);
@@ -189,7 +192,8 @@ async fn restore_log(
 
 /// Replays the restored log, and returns its state if that is the one that the node had.
 async fn check_state(backup: &Backup, offline: &OfflineLog) -> Result<World, RestoreError> {
-    let (world, manifest) = (offline.lead().await?, &backup.manifest);
+    let world = offline.lead().await?;
+    let manifest = &backup.manifest;
     if world.state_digest().digest.to_string() != manifest.state {
         return Err(RestoreError::StateDiffers(manifest.last_index));
     }

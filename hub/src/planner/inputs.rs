@@ -38,7 +38,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     if manifest.is_none() && after.iter().all(|dependency| dependency.folder.is_none()) {
         return Ok(());
     }
-    let (runtime, reader) = (Handle::current(), hub.clone());
+    let runtime = Handle::current();
+    let reader = hub.clone();
     let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, EffectFailure> {
         let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(job));
         let blobs = meter.watch(&view);
@@ -105,7 +106,9 @@ pub fn plan_tasks(
 
 /// Returns the output files of each dependency, under its folder.
 fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<Vec<Vec<TreeEntry>>, EffectFailure> {
-    let (mut trees, mut count, mut bytes) = (Vec::new(), 0, 0);
+    let mut trees = Vec::new();
+    let mut count = 0;
+    let mut bytes = 0;
     for (id, folder) in after.iter().filter_map(|dependency| Some((dependency.job, dependency.folder.as_ref()?))) {
         let dependency = FinishedJob::read(hub, id)?.ok_or(EffectFailure::DependencyDeleted(id))?;
         let mut files = Vec::new();

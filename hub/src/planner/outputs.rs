@@ -28,7 +28,8 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
         files.iter().try_for_each(|file| blobs.keep_as(file, names.get(file).map_or("output", String::as_str)))?;
     }
     if document.len() <= INLINE_BYTES_MAX {
-        let (digest, bytes) = (Digest::of(&document), document.len() as u64);
+        let digest = Digest::of(&document);
+        let bytes = document.len() as u64;
         return Ok(Published { digest, bytes, document: Some(document), summary: None });
     }
     let summary = result_format(kind).and_then(|format| (format.summary)(&document).ok());
@@ -73,7 +74,8 @@ mod tests {
 
     #[test]
     fn blobs_are_found_anywhere_in_a_document() {
-        let (a, b) = (Digest([1; 32]), Digest([2; 32]));
+        let a = Digest([1; 32]);
+        let b = Digest([2; 32]);
         let document =
             format!(r#"{{"C":{{"digest":"{b}","bytes":1}},"parts":[{{"digest":"{a}","bytes":2}}],"x":"{a}"}}"#);
         assert_eq!(named_blobs(document.as_bytes()), [a, b]);

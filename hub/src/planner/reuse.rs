@@ -104,7 +104,8 @@ impl Comparison<'_> {
     }
 
     fn run(&mut self, reader: &Reader, parts: &mut Parts<'_>) -> Result<(), Fault> {
-        let (mut reused, mut changes) = (Runs::default(), Vec::new());
+        let mut reused = Runs::default();
+        let mut changes = Vec::new();
         for task in self.new.tasks.clone() {
             self.context.blobs.ensure_wanted()?;
             match self.compare(task, reader)? {
@@ -130,7 +131,8 @@ impl Comparison<'_> {
     }
 
     fn compare(&mut self, task: ShardIndex, reader: &Reader) -> Result<Result<ReusedTask, Change>, Fault> {
-        let (blobs, runs) = (self.context.blobs, |change| Ok(Err((change, None))));
+        let blobs = self.context.blobs;
+        let runs = |change| Ok(Err((change, None)));
         let identity = self.new.identity(task, blobs)?;
         let Some(&(_, shard)) = self.unpaired.range((identity, 0)..=(identity, ShardIndex::MAX)).next() else {
             return runs(TaskChange::New);
@@ -209,8 +211,10 @@ impl Parts<'_> {
     }
 
     fn commit(&mut self) -> Result<(), Fault> {
-        let (TasksReused { job, part, .. }, Context { hub, meter, runtime, blobs, .. }) = (&self.next, self.context);
-        let (job, part) = (*job, *part);
+        let TasksReused { job, part, .. } = &self.next;
+        let Context { hub, meter, runtime, blobs, .. } = self.context;
+        let job = *job;
+        let part = *part;
         let fact = std::mem::replace(&mut self.next, TasksReused { job, part: part + 1, ..TasksReused::default() });
         self.bytes = 0;
         match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact.into()))) {

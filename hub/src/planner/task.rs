@@ -16,7 +16,8 @@ pub async fn run(planner: &Planner) {
     let hub = &planner.hub;
     let mut machine = Machine::default();
     let mut running: FuturesUnordered<BoxFuture<'static, EffectId>> = FuturesUnordered::new();
-    let (mut applied, mut role) = (hub.applied(), hub.log().role());
+    let mut applied = hub.applied();
+    let mut role = hub.log().role();
     let mut term = role.borrow().term;
     loop {
         let now = *role.borrow_and_update();

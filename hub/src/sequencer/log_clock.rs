@@ -23,7 +23,8 @@ impl LogClock {
     /// Starts a term at wall time `wall` on a log whose last timestamp is `last`. Log time jumps forward to wall time
     /// if the gap is small or a quorum has `agreed` with this clock.
     pub fn start(last: Timestamp, wall: Timestamp, agreed: bool) -> LogClock {
-        let (ahead, behind) = (wall.since(last), last.since(wall));
+        let ahead = wall.since(last);
+        let behind = last.since(wall);
         if behind == DurationMs(0) && (agreed || ahead <= SKEW_MAX) {
             return LogClock { log: wall, wall, gap: DurationMs(0), behind: false };
         }

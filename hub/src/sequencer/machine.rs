@@ -172,7 +172,9 @@ impl<T> Machine<T> {
         if self.open.is_some() {
             return;
         }
-        let (expected, at, salt) = (self.head.head, now.max(self.head.at), salt());
+        let expected = self.head.head;
+        let at = now.max(self.head.at);
+        let salt = salt();
         self.head.begin_batch(at, salt);
         self.open = Some(OpenBatch {
             expected,
@@ -402,7 +404,8 @@ impl<T> Machine<T> {
 /// Returns the separate fact that records the error output of a failure report.
 fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
     let Command::ReportFailed { agent, epoch, lease, log, .. } = command else { return None };
-    let (LeaseId { job, shard, attempt }, text) = (*lease, log.clone());
+    let LeaseId { job, shard, attempt } = *lease;
+    let text = log.clone();
     (!log.is_empty()).then_some(AttemptLogged { job, agent: *agent, epoch: *epoch, attempt, shard, text })
 }
 
@@ -412,7 +415,8 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
         Command::Fact(fact) => Ok(fact),
         Command::Enrol { token, public_key } => {
             let (index, enrolment) = head.agents.enrolments().with_token(&token).ok_or(Rejection::TokenUnknown)?;
-            let (provider, anchor) = (enrolment.provider, enrolment.anchor);
+            let provider = enrolment.provider;
+            let anchor = enrolment.anchor;
             Ok(AgentEnrolled { provider, anchor, public_key, enrolment: index }.into())
         }
         Command::AdmitNode { token, addresses, public_key } => {

@@ -83,7 +83,8 @@ impl Stall {
 pub async fn run(mut sequencer: Sequencer) {
     let mut role = sequencer.log.role();
     let mut degraded = sequencer.log.storage_degraded();
-    let (mut stall, mut pause) = (Stall::default(), RETRY_MIN);
+    let mut stall = Stall::default();
+    let mut pause = RETRY_MIN;
     loop {
         let now = *role.borrow_and_update();
         match now.leads() {
@@ -182,7 +183,8 @@ async fn start_log_clock(sequencer: &Sequencer, last: Timestamp) -> LogClock {
     let agreed = if asks { clocks_agree(sequencer).await } else { Some(false) };
     let time = LogClock::start(last, sequencer.clock.now(), agreed == Some(true));
     if time.is_slewing() && agreed == Some(false) {
-        let (node, wall) = (sequencer.node, sequencer.clock.now());
+        let node = sequencer.node;
+        let wall = sequencer.clock.now();
         warn!(%node, %wall, log = %last, "leader's clock disagrees with the majority; slewing log time");
     }
     time
@@ -239,7 +241,8 @@ fn close_batch(
 ) {
     let now = || time.at(sequencer.clock.now());
     while let Some(frame) = machine.close_batch(now(), || sequencer.clock.random(), sequencer.adapters) {
-        let (append, since) = (sequencer.log.append(term, frame), Instant::now());
+        let append = sequencer.log.append(term, frame);
+        let since = Instant::now();
         appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
     }
 }

@@ -190,7 +190,8 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
     let mut count = hub.log().segment_count();
     loop {
         count.mark_unchanged();
-        let (index, pruned) = (kv.clone(), hub.log().pruned());
+        let index = kv.clone();
+        let pruned = hub.log().pruned();
         let forgotten = tokio::task::spawn_blocking(move || index.forget_segments(pruned)).await;
         if let Err(error) = forgotten.map_err(io::Error::other).and_then(|forgotten| forgotten) {
             warn!(%error, "failed to remove pruned segments from the index");
@@ -228,7 +229,8 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
             started = Instant::now();
         }
     }
-    let (hub, kv) = (hub.clone(), kv.clone());
+    let hub = hub.clone();
+    let kv = kv.clone();
     let entries = tokio::task::spawn_blocking(move || {
         add_projects_of_retired_jobs(&hub, &mut keys)?;
         kv.index(&segment, keys.iter().map(IndexKey::to_string))

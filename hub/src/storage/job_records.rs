@@ -28,10 +28,12 @@ const BACKUP_WAIT: Duration = Duration::from_secs(300);
 
 /// Runs until it is dropped.
 pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
-    let (retired, mut scrub_at) = (hub.retired(), Instant::now());
+    let retired = hub.retired();
+    let mut scrub_at = Instant::now();
     loop {
         if Instant::now() >= scrub_at {
-            let (scrubbed, was_unrepaired) = (retired.clone(), matches!(retired.condition(), Condition::Unrepaired(_)));
+            let scrubbed = retired.clone();
+            let was_unrepaired = matches!(retired.condition(), Condition::Unrepaired(_));
             match spawn_blocking(move || scrubbed.export_intact(&mut io::sink())).await {
                 // The damaged records have been deleted with their jobs.
                 Ok(Ok(())) if was_unrepaired => retired.set_condition(Condition::Intact),
@@ -74,7 +76,8 @@ pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
 async fn replay(hub: &Hub) -> io::Result<()> {
     // After a restart, the state may still be behind the damaged database.
     let _ = hub.barrier().await;
-    let (retired, new) = (hub.retired().clone(), hub.retired().create_replacement()?);
+    let retired = hub.retired().clone();
+    let new = hub.retired().create_replacement()?;
     hub.committed().rebuild(&new, &**hub.log()).await?;
     spawn_blocking(move || retired.replace(&new)).await?
 }
@@ -111,7 +114,8 @@ async fn copy_from(retired: RetiredJobs, peer: NodeId, transport: &dyn Transport
 pub(super) async fn send_dump(hub: &Hub, link: Link) -> io::Result<()> {
     // Without a leader, this node is usually up to date all the same. The peer checks that.
     let _ = hub.barrier().await;
-    let (retired, mut out) = (hub.retired().clone(), BufWriter::with_capacity(FRAME_BYTES, BlockingLink::new(link)));
+    let retired = hub.retired().clone();
+    let mut out = BufWriter::with_capacity(FRAME_BYTES, BlockingLink::new(link));
     spawn_blocking(move || {
         retired.export_intact(&mut out)?;
         // The peer closes the link once it has received everything.

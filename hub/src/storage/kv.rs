@@ -229,7 +229,8 @@ mod tests {
 
     fn segment(first: u64, bytes: &[u8]) -> SealedSegment {
         let head = |events| Head { events, ..Head::default() };
-        let (before, head) = (head(first - 1), head(first + 9));
+        let before = head(first - 1);
+        let head = head(first + 9);
         SealedSegment { cluster: Digest::default(), before, head, raft_index: 1, digest: Digest::of(bytes), bytes: 1 }
     }
 
@@ -237,7 +238,8 @@ mod tests {
     fn an_unindexed_segment_may_contain_anything() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let kv = Kv::open(&dir.path().join(FILE)).expect("disk I/O");
-        let (one, two) = (segment(1, b"one"), segment(11, b"two"));
+        let one = segment(1, b"one");
+        let two = segment(11, b"two");
         let holds = |segment: &SealedSegment, groups: &[&[&str]]| {
             let groups: Vec<Vec<String>> = groups.iter().map(|g| g.iter().map(|t| t.to_string()).collect()).collect();
             kv.may_contain(segment, &groups).expect("disk I/O")

@@ -218,13 +218,15 @@ impl PastStates {
         if let Some(world) = self.cache().find(moment) {
             return Ok(world);
         }
-        let (past, stop) = (self.clone(), CancellationToken::new());
+        let past = self.clone();
+        let stop = CancellationToken::new();
         let _stop_on_drop = stop.clone().drop_guard();
         let result = timeout(QUERY_TIMEOUT, async move {
             let turn = past.budget.admit(Lane { project, class: Class::Replay }).await.map_err(|_| PastError::Busy)?;
             let permit = past.replays.clone().acquire_owned().await.map_err(|_| PastError::Busy)?;
             // A dedicated thread keeps the replay from blocking anything else.
-            let (runtime, (done, result)) = (tokio::runtime::Handle::current(), oneshot::channel());
+            let runtime = tokio::runtime::Handle::current();
+            let (done, result) = oneshot::channel();
             let replay = spawn_thread("past", move || {
                 let _permits = (turn, permit);
                 // Elsewhere this would renice the whole process.
@@ -335,7 +337,8 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
 /// Loads the latest snapshot whose last event is after `after` and at most `upto`.
 fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(World, Origin)> {
     let load = |mut file: SnapshotBytes| {
-        let (bytes, world) = (file.limit() * LOADED_BYTES_PER_BYTE, committed::load(&mut file)?);
+        let bytes = file.limit() * LOADED_BYTES_PER_BYTE;
+        let world = committed::load(&mut file)?;
         let origin = Origin { events: world.head.events, bytes };
         Ok((world, origin))
     };
@@ -346,7 +349,8 @@ fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(Worl
 /// Returns the first event of the last archived segment that starts at or before `time`.
 async fn event_before(hub: &Hub, time: Timestamp) -> EventIndex {
     let segments = hub.log().segments(EventIndex(0));
-    let (mut from, mut to) = (0, segments.len());
+    let mut from = 0;
+    let mut to = segments.len();
     while from < to {
         let middle = usize::midpoint(from, to);
         let first = hub.log().read(segments[middle].first()).next().await;
@@ -376,7 +380,8 @@ mod tests {
 
     fn world(events: u64) -> World {
         let mut world = World::default();
-        (world.head.events, world.at) = (events, Timestamp(events * 10));
+        world.head.events = events;
+        world.at = Timestamp(events * 10);
         world
     }
 

@@ -89,7 +89,8 @@ fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
 
 /// Reports every event that this node applies from now on.
 pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
-    let (mut batches, mut logged_term) = (hub.subscribe(), 0);
+    let mut batches = hub.subscribe();
+    let mut logged_term = 0;
     // Discard amounts from events applied before the subscription.
     hub.take_voided();
     // A sole voter is elected before this task starts.

@@ -158,14 +158,16 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
 fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &BTreeMap<JobId, FinishedJob>) {
     match event {
         Event::JobSubmitted(e) => {
-            let (job, name) = (JobId::from_event(index), e.name.as_deref());
+            let job = JobId::from_event(index);
+            let name = e.name.as_deref();
             let label = e.labels.iter().find(|(name, _)| name == TRACEPARENT);
             let trace = label.and_then(|(_, value)| trace_and_span(value)).map(|(trace, _)| trace);
             line!(info, index, "job submitted", %job, kind = e.kind, name, project = %e.project, key, trace);
         }
         Event::JobSucceeded(e) => {
             let job = ended.get(&e.job);
-            let (seconds, shards) = (job.map(|job| job.seconds), job.map(|job| job.shards));
+            let seconds = job.map(|job| job.seconds);
+            let shards = job.map(|job| job.shards);
             let credits = job.map(|job| display(job.credits));
             line!(info, index, "job succeeded", job = %e.job, seconds, shards, credits);
         }
@@ -185,11 +187,13 @@ fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &
 fn log_credit_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
         Event::CreditsIssued(e) => {
-            let (project, credits) = (e.project, e.amount);
+            let project = e.project;
+            let credits = e.amount;
             line!(info, index, "credits issued", %project, %credits, reference = e.reference, key);
         }
         Event::CreditsRevoked(e) => {
-            let (project, credits) = (e.project, e.amount);
+            let project = e.project;
+            let credits = e.amount;
             line!(info, index, "credits revoked", %project, %credits, reference = e.reference, key);
         }
         Event::PayoutRequested(e) => {
@@ -197,7 +201,8 @@ fn log_credit_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             line!(info, index, "payout requested", %payout, provider = %e.provider, credits = %e.amount, key);
         }
         Event::PayoutConfirmed(e) => {
-            let (payout, provider) = (e.payout, e.provider);
+            let payout = e.payout;
+            let provider = e.provider;
             line!(info, index, "payout confirmed", %payout, %provider, credits = %e.amount, reference = e.reference, key);
         }
         Event::PayoutReturned(e) => {

@@ -199,7 +199,8 @@ async fn search_skips_segments_without_a_match() {
     let kv = Kv::open(&dir.path().join("kv.redb")).expect("disk I/O");
     let (core, _) = start_core_with(16).await;
     let hub = &core.hub;
-    let (history, metrics) = (History::new(hub.clone(), Some(Arc::new(kv))), Arc::new(Metrics::default()));
+    let history = History::new(hub.clone(), Some(Arc::new(kv)));
+    let metrics = Arc::new(Metrics::default());
     give_credits(hub).await;
     let name = |n: u64| ProviderCreated { name: format!("v{n}") };
     let id = JobId::from_event(fact(hub, by(None, "j"), job(1)).await.expect("submit job"));

@@ -42,7 +42,8 @@ async fn past_states_match_the_live_states() {
     let origin = RequestOrigin { key: Some(key), idempotency: None, request: None };
     let file = NodeFile::load(dir.path()).expect("load node.toml");
     let node = Node::start(dir.path(), file).await.expect("start node");
-    let (hub, past) = (&node.hub, &node.services.past);
+    let hub = &node.hub;
+    let past = &node.services.past;
     let mut states = Vec::new();
     for n in 1..=60 {
         let project = ProjectCreated { name: format!("p{n}"), quota: None, weight: 100 };

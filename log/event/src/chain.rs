@@ -20,7 +20,8 @@ impl Head {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.digest.0).update(frame);
         // Saturate, because an untrusted file can claim any starting head.
-        let (batches, events) = (self.batches.saturating_add(1), self.events.saturating_add(events));
+        let batches = self.batches.saturating_add(1);
+        let events = self.events.saturating_add(events);
         Head { batches, events, digest: Digest(*hasher.finalize().as_bytes()) }
     }
 }

@@ -23,7 +23,9 @@ impl<'a> Gpus<'a> {
     /// Returns `None` if `text` is malformed.
     pub fn parse(text: &'a str) -> Option<Gpus<'a>> {
         let mut parts = text.split(':');
-        let (model, count, memory) = (parts.next()?, parts.next(), parts.next());
+        let model = parts.next()?;
+        let count = parts.next();
+        let memory = parts.next();
         let count = count.map_or(Some(1), |count| count.parse().ok())?;
         let memory_gib = memory.map_or(Some(0), |memory| memory.strip_suffix(GIB)?.parse().ok())?;
         let is_name = !model.is_empty() && !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;

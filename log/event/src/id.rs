@@ -117,7 +117,9 @@ impl FromStr for LeaseId {
         let mut parts = text.split('.');
         let mut next = || parts.next().filter(|p| !p.is_empty());
         let lease = (|| {
-            let (job, shard, attempt) = (next()?.parse().ok()?, plain(next()?)?, plain(next()?)?);
+            let job = next()?.parse().ok()?;
+            let shard = plain(next()?)?;
+            let attempt = plain(next()?)?;
             Some(LeaseId { job, shard, attempt })
         })();
         lease.filter(|_| parts.next().is_none()).ok_or(IdError { expected: "j1842.17.2" })

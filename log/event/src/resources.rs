@@ -67,7 +67,8 @@ impl Resources {
     }
 
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
-        let (left, right) = (self.amounts(), other.amounts());
+        let left = self.amounts();
+        let right = other.amounts();
         let [cores, memory_bytes, gpus, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
         let narrow = |count| u32::try_from(count).unwrap_or(u32::MAX);
         Resources { cores: narrow(cores), memory_bytes, gpus: narrow(gpus), scratch_bytes }

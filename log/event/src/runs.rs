@@ -121,7 +121,8 @@ impl Runs {
             self.0.clear();
             return before;
         }
-        let (mut kept, mut cuts) = (Vec::new(), other.0.as_slice());
+        let mut kept = Vec::new();
+        let mut cuts = other.0.as_slice();
         for run in &self.0 {
             cuts = &cuts[cuts.partition_point(|cut| cut.last < run.first)..];
             let mut first = u64::from(run.first);

@@ -25,9 +25,11 @@ impl Timestamp {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (days, ms) = (self.0 / 86_400_000, self.0 % 86_400_000);
+        let days = self.0 / 86_400_000;
+        let ms = self.0 % 86_400_000;
         let (year, month, day) = civil(days);
-        let (seconds, ms) = (ms / 1000, ms % 1000);
+        let seconds = ms / 1000;
+        let ms = ms % 1000;
         write!(
             f,
             "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{ms:03}Z",

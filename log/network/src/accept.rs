@@ -66,7 +66,9 @@ pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, in
         }
         let (slot, mut replaced) = oneshot::channel();
         handshakes.push_back(slot);
-        let (directory, inbox, joining) = (directory.clone(), inbox.clone(), joining.clone());
+        let directory = directory.clone();
+        let inbox = inbox.clone();
+        let joining = joining.clone();
         tokio::spawn(async move {
             let connected = tokio::select! {
                 biased;

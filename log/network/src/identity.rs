@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn signature_is_bound_to_its_message_and_key() {
-        let (signer, other) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
+        let signer = Identity::from_seed([1; 32]);
+        let other = Identity::from_seed([2; 32]);
         let signature = signer.sign(b"message");
         assert!(verify(&signer.public_key(), b"message", &signature), "a valid signature was rejected");
         assert!(!verify(&signer.public_key(), b"massage", &signature), "accepted for a different message");

@@ -197,7 +197,8 @@ impl Dialer {
         let mut config = self.identity.client_config(PROTOCOL, &[pin]);
         config.transport_config(Arc::new(transport_config()));
         let connect = async {
-            let (mut attempts, mut reason) = (Vec::new(), io::Error::from(io::ErrorKind::AddrNotAvailable));
+            let mut attempts = Vec::new();
+            let mut reason = io::Error::from(io::ErrorKind::AddrNotAvailable);
             for socket in lookup_host(address).await? {
                 match self.endpoint.connect_with(config.clone(), socket, TLS_NAME) {
                     Ok(connecting) => attempts.push(connecting),

@@ -194,7 +194,8 @@ mod tests {
 
     #[tokio::test]
     async fn both_ends_learn_the_peer_key() {
-        let (server, client) = (Identity::generate(), Identity::generate());
+        let server = Identity::generate();
+        let client = Identity::generate();
         let (accepted, connected) = connect(&server, &client, server.public_key()).await.expect("the key is pinned");
         assert_eq!(peer_key(&accepted), Some(client.public_key()));
         assert_eq!(peer_key(&connected), Some(server.public_key()));
@@ -203,7 +204,8 @@ mod tests {
 
     #[tokio::test]
     async fn client_rejects_a_server_with_the_wrong_key() {
-        let (server, client) = (Identity::generate(), Identity::generate());
+        let server = Identity::generate();
+        let client = Identity::generate();
         let connected = connect(&server, &client, Identity::generate().public_key()).await;
         assert!(connected.is_none(), "the client connected to a key that it did not pin");
     }

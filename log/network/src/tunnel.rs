@@ -32,7 +32,8 @@ pub fn endpoint(
     sink: impl Sink<Bytes>,
     messages: impl Stream<Item = Bytes>,
 ) -> (Endpoint, impl Future<Output = ()>) {
-    let ((outbound, mut unsent), (arrived, inbound)) = (mpsc::channel(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
+    let (outbound, mut unsent) = mpsc::channel(QUEUED_MAX);
+    let (arrived, inbound) = mpsc::channel(QUEUED_MAX);
     let socket = Arc::new(Socket { outbound, inbound: Mutex::new(inbound) });
     let endpoint =
         Endpoint::new_with_abstract_socket(EndpointConfig::default(), server, socket, Arc::new(TokioRuntime))

@@ -35,7 +35,8 @@ impl Archive {
         if !is_damage {
             return error;
         }
-        let (first, last) = (file.sealed.first(), file.sealed.last());
+        let first = file.sealed.first();
+        let last = file.sealed.last();
         let mut held = self.held();
         // The file may have been removed while it was being read.
         if !file.is_base() && last <= held.pruned() {
@@ -83,7 +84,8 @@ impl Archive {
         let is_replaced = |segment: &SegmentFile| segment.sealed.first() == first && !segment.is_base();
         let Some(at) = held.segments.iter().position(is_replaced) else { return };
         held.damaged.remove(&first);
-        let (name, sealed) = (intact.name.clone(), intact.sealed);
+        let name = intact.name.clone();
+        let sealed = intact.sealed;
         let lost = std::mem::replace(&mut held.segments[at], intact);
         if lost.sealed.last() > sealed.last() {
             // Consecutive missing segments are tracked as one entry, and the remainder is still missing.
@@ -153,7 +155,8 @@ impl Archive {
         // All zeros if there is no segment to read the cluster ID from.
         let cluster = self.held().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);
         let lost = SegmentFile::lost(end, head, cluster, purged);
-        let (first, last) = (lost.sealed.first().0, lost.sealed.last().0);
+        let first = lost.sealed.first().0;
+        let last = lost.sealed.last().0;
         tracing::error!(first, last, "events are missing from the archive, and there is no peer to fetch them from");
         self.held().damaged.insert(lost.sealed.first());
         self.add(lost);

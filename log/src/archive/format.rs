@@ -138,7 +138,9 @@ pub struct SegmentReader {
 impl SegmentReader {
     pub fn open(files: Arc<dyn Files>, file: &SegmentFile) -> Result<Self, ReadError> {
         let head = file.sealed.before;
-        let (buffer, block, from) = (BytesMut::new(), Bytes::new(), file.sealed.first());
+        let buffer = BytesMut::new();
+        let block = Bytes::new();
+        let from = file.sealed.first();
         let end = Some(file.sealed.head);
         let mut reader =
             SegmentReader { files, file: file.clone(), offset: 0, buffer, block, from, head, end, done: false };

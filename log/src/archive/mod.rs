@@ -82,7 +82,8 @@ impl Archive {
     pub(crate) fn open(files: Arc<dyn Files>, store: LogStore, progress: &AppliedProgress) -> io::Result<Archive> {
         let held = segment::list(&files)?;
         for lost in held.damaged_segments() {
-            let (first, last) = (lost.sealed.first().0, lost.sealed.last().0);
+            let first = lost.sealed.first().0;
+            let last = lost.sealed.last().0;
             tracing::error!(
                 file = lost.name,
                 first,

@@ -87,7 +87,8 @@ impl Archive {
         removed.iter().try_for_each(|segment| self.files.remove_quarantined(&segment.name))?;
         snapshot::remove_before(&self.files, last)?;
         let segments = removed.iter().filter(|segment| !segment.is_base());
-        let (segments, bytes) = (segments.clone().count(), segments.map(|segment| segment.sealed.bytes).sum::<u64>());
+        let bytes = segments.clone().map(|segment| segment.sealed.bytes).sum::<u64>();
+        let segments = segments.count();
         tracing::info!(last = last.0, segments, bytes, "pruned the archive");
         Ok(())
     }

@@ -177,7 +177,8 @@ impl ArchiveTask {
     /// Fetches the partial segment: the batches between the last segment and the start of this node's Raft log.
     async fn pull_partial(&self, link: &mut Link) -> io::Result<()> {
         let archive = &self.archive;
-        let (after, applied) = (archive.sealed_end(), *self.progress.applied.borrow());
+        let after = archive.sealed_end();
+        let applied = *self.progress.applied.borrow();
         let Some(purged) = archive.store.purged() else { return Ok(()) };
         let (sender, receiver) = link.halves();
         within(

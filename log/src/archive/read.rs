@@ -96,7 +96,8 @@ impl History {
         let file =
             held.segments.iter().chain(&held.partial).find(|f| f.sealed.first().0 <= next && next <= f.sealed.last().0);
         if let Some(file) = file.cloned() {
-            let (first, last) = (file.sealed.first(), file.sealed.last());
+            let first = file.sealed.first();
+            let last = file.sealed.last();
             if file.is_base() {
                 return Err(ReadError::Pruned { last });
             }

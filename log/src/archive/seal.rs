@@ -26,7 +26,9 @@ impl ArchiveTask {
     /// Runs until the log shuts down. A write error halts the node.
     pub(crate) async fn run(mut self) {
         let mut due = self.progress.due.subscribe();
-        let (mut repair_at, mut check_at, mut checked) = (Instant::now(), Instant::now() + SCRUB_INTERVAL_INITIAL, 0);
+        let mut repair_at = Instant::now();
+        let mut check_at = Instant::now() + SCRUB_INTERVAL_INITIAL;
+        let mut checked = 0;
         loop {
             due.mark_unchanged();
             if repair_at <= Instant::now() && !self.archive.damaged().is_empty() {

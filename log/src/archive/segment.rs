@@ -79,7 +79,9 @@ pub fn remove_pruned(files: &Arc<dyn Files>, base: &SegmentFile) -> io::Result<(
 /// # Errors
 /// `InvalidData` if a segment belongs to a different log, or `Unsupported` if it has a different format version.
 pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
-    let (mut recorded, mut partials, mut base) = (BTreeMap::new(), Vec::new(), None);
+    let mut recorded = BTreeMap::new();
+    let mut partials = Vec::new();
+    let mut base = None;
     for name in files.list(FOLDER)? {
         let Some(data) = name.strip_suffix(".note") else { continue };
         let path = format!("{FOLDER}/{name}");
@@ -109,7 +111,8 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
         recorded.insert(base.sealed.first(), base);
     }
     let mut held = HeldSegments::default();
-    let (mut end, mut raft_index) = (Head::default(), 0);
+    let mut end = Head::default();
+    let mut raft_index = 0;
     for segment in recorded.into_values() {
         // Fill in any preceding segments whose sidecars are missing.
         let SealedSegment { cluster, before, .. } = segment.sealed;
@@ -131,7 +134,8 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
         if !has_expected_size(files, &segment)? {
             held.damaged.insert(segment.sealed.first());
         }
-        (end, raft_index) = (segment.sealed.head, segment.sealed.raft_index);
+        end = segment.sealed.head;
+        raft_index = segment.sealed.raft_index;
         held.segments.push(segment);
     }
     for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {

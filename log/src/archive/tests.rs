@@ -14,7 +14,9 @@ fn batches(count: u64) -> Vec<ReadBatch> {
     let mut head = Head::default();
     let batch = |salt: u64| {
         let fact = Fact::from(ProjectCreated { name: format!("project {salt}"), quota: None, weight: 1 });
-        let (at, salt, rules_version) = (Timestamp(salt), [salt as u8; 32], RulesVersion(1));
+        let at = Timestamp(salt);
+        let salt = [salt as u8; 32];
+        let rules_version = RulesVersion(1);
         let batch = EventBatch { expected: head, at, salt, rules_version, facts: vec![fact; 2], decisions: Vec::new() };
         let frame = encode_batch(&batch);
         head = head.after(&frame, 2);

@@ -124,7 +124,8 @@ impl Log for RaftLog {
                 // Until there is a later snapshot, neither the earlier ones nor the Raft entries can be removed.
                 within(SNAPSHOT_DEADLINE, NotReady::Deadline, log.take_snapshot()).await.map_err(io::Error::other)?;
             }
-            let (archive, rules_version) = (log.archive.clone(), log.machine.rules_version());
+            let archive = log.archive.clone();
+            let rules_version = log.machine.rules_version();
             log.executor.offload("forge-prune", move || archive.prune(last, rules_version, state)).await
         })
     }

@@ -125,7 +125,8 @@ impl RaftLog {
             fault.clone(),
         );
         let witness = Arc::new(Witness::open(node, store.clone(), &*files).map_err(OpenError::Store)?);
-        let (config, timer) = (Arc::new(config()?), SharedTimer::new(tokio::time::Instant::now()));
+        let config = Arc::new(config()?);
+        let timer = SharedTimer::new(tokio::time::Instant::now());
         let network = Network {
             transport: transport.clone(),
             witness: witness.clone(),

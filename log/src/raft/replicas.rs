@@ -79,7 +79,8 @@ pub async fn save(witness: Arc<Witness>, files: Arc<dyn Files>, executor: Execut
         sleep(SAVE_INTERVAL).await;
         let record = witness.record();
         if record != saved {
-            let (files, copy) = (files.clone(), record.clone());
+            let files = files.clone();
+            let copy = record.clone();
             match executor.offload("forge-witness", move || copy.save(&*files)).await {
                 Ok(()) => saved = record,
                 Err(error) => tracing::debug!(%error, "failed to save the witness record; will retry"),

@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep};
 /// Runs until Raft stops.
 pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>) {
     let draw = || ForgeRuntime::thread_rng().random::<f64>();
-    let (metrics, mut jitter) = (raft.metrics(), draw());
+    let metrics = raft.metrics();
+    let mut jitter = draw();
     loop {
         let (term, is_leader) = {
             let metrics = metrics.borrow_watched();

@@ -80,7 +80,9 @@ impl Server {
             return;
         }
         let Peer::Member(from) = incoming.from else { return };
-        let (server, kind, link) = (self.clone(), incoming.kind, incoming.link);
+        let server = self.clone();
+        let kind = incoming.kind;
+        let link = incoming.link;
         links.spawn(async move {
             let served = match kind {
                 LinkKind::Append => server.appends(from, link).await,
@@ -147,7 +149,8 @@ impl Server {
         let (sender, receiver) = link.halves();
         while let Some((number, request)) = self.next_append(from, receiver).await? {
             self.timer.lock().heartbeat(request.vote.leader_id.term, tokio::time::Instant::now());
-            let (prev, last) = (request.prev_log_id, request.entries.last().map(|e| e.log_id));
+            let prev = request.prev_log_id;
+            let last = request.entries.last().map(|e| e.log_id);
             let last = last.or(prev);
             let body = match self.raft.append_entries(request).await {
                 Ok(response) => AppendResponse::from(response.into_stream_result(prev, last)),

@@ -56,9 +56,11 @@ pub async fn receive(
 ) -> io::Result<Vote> {
     const THREAD: &str = "forge-snapshot-receive";
     let offer: SnapshotOffer = decode_message(&next_message(receiver).await?, "a snapshot offer")?;
-    let (files, name) = (files.clone(), name.to_owned());
+    let files = files.clone();
+    let name = name.to_owned();
     let mut file = executor.offload(THREAD, move || files.create(&name)).await?;
-    let (mut buffer, mut received) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut received = 0;
     loop {
         let message = next_message(receiver).await?;
         let SnapshotPart::Chunk(chunk) = decode_message(&message, "a snapshot chunk")? else { break };

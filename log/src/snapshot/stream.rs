@@ -156,7 +156,8 @@ impl<R: Read> SnapshotReader<R> {
     /// `InvalidData` if it is corrupt, or `Unsupported` if it has a different format or rules version.
     pub fn open(input: R, rules_version: RulesVersion) -> io::Result<Self> {
         let reader = SnapshotReader::open_any(input)?;
-        let (found, supported) = (reader.header.rules_version.0, rules_version.0);
+        let found = reader.header.rules_version.0;
+        let supported = rules_version.0;
         if found != supported {
             let text = format!(
                 "the snapshot has rules version {found}, but this build has rules version {supported}; use a build \
@@ -191,7 +192,8 @@ impl<R: Read> SnapshotReader<R> {
     /// # Errors
     /// `InvalidData` if the section is corrupt or missing, or the input's error.
     pub fn section<T>(&mut self, read: impl FnOnce(&mut dyn Read) -> T) -> io::Result<T> {
-        let (input, hasher) = (&mut self.input, self.hasher.clone());
+        let input = &mut self.input;
+        let hasher = self.hasher.clone();
         let mut section = SectionReader { input, hasher, chunk: io::Cursor::default(), next: None, failure: None };
         section.next = section.read_chunk()?;
         let value = read(&mut section);

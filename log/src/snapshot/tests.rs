@@ -83,7 +83,8 @@ fn end_of_a_section_is_withheld_if_its_chunks_were_reordered() {
     };
     assert!(read(&bytes) == (true, state.clone()));
 
-    let (chunk, end) = (frame(1, &state[..256 * 1024]).len(), frame(255, &[0; 32]).len());
+    let chunk = frame(1, &state[..256 * 1024]).len();
+    let end = frame(255, &[0; 32]).len();
     let data = bytes.len() - end - 3 * chunk..bytes.len() - end;
     bytes[data].rotate_left(chunk);
     let (is_verified, found) = read(&bytes);
@@ -132,7 +133,8 @@ fn corrupt_snapshot_falls_back_to_the_previous_one() {
         let head = SnapshotHead::new(RULES, Head::default(), Some(log_id(1, index)), members(None, &[(1, "a")]));
         SnapshotFile::write(files.clone(), &head, |out| out.write_all(b"state")).expect("write")
     };
-    let (older, newer) = (write(10), write(20));
+    let older = write(10);
+    let newer = write(20);
     std::fs::write(folder.path().join(&newer.name), b"damaged").expect("overwrite");
     check(&files, Some(10)).expect("the previous snapshot covers entry 10");
     assert_eq!(newest(&files).expect("list").map(|file| file.name), Some(older.name));

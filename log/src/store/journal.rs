@@ -88,7 +88,8 @@ impl Journal {
     fn scan(&self, half: usize) -> io::Result<Vec<Found>> {
         let mut bytes = vec![0; self.half_bytes];
         self.device.read((half * self.half_bytes) as u64, &mut bytes)?;
-        let (mut found, mut at) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut at = 0;
         while at + BLOCK_BYTES <= bytes.len() {
             match self.verified(&bytes[at..]) {
                 Some(one) => {

@@ -28,7 +28,8 @@ impl Shared {
         loop {
             let (first, disk_end) = {
                 let state = self.state();
-                let (first, end) = (first.max(state.log.first), end.min(state.log.end()));
+                let first = first.max(state.log.first);
+                let end = end.min(state.log.end());
                 if first >= end {
                     return Ok(Vec::new());
                 }

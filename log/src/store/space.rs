@@ -51,7 +51,8 @@ impl Space {
         }
         // If the file system does not report free space, rely on allocating the reserve to detect a full disk.
         let free = self.files.free_bytes().unwrap_or(u64::MAX);
-        let (degraded, enough) = (self.is_degraded(), 3 * self.reserve_bytes);
+        let degraded = self.is_degraded();
+        let enough = 3 * self.reserve_bytes;
         if !degraded && free < self.reserve_bytes {
             tracing::warn!(free, enough, "disk space is low; rejecting appends until space is freed");
             self.degraded.send_replace(true);

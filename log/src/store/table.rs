@@ -115,7 +115,8 @@ impl Table {
     fn check_owner(&self, node: u64, public_key: Option<PublicKey>) -> io::Result<(JournalState, Option<u64>)> {
         let mut owner = Owner { format: STORE_FORMAT, node };
         let mut journaled = JournalState { key: [0; 32], flushed: 0 };
-        let (mut owners_key, mut written) = (public_key, None);
+        let mut owners_key = public_key;
+        let mut written = None;
         self.with(|database| {
             let transaction = database.begin_write().map_err(io::Error::other)?;
             {
@@ -271,7 +272,8 @@ impl Table {
                 ..Recovered::default()
             };
             let tail: ChainEnd = get_meta(&meta, "tail")?.unwrap_or_default();
-            let (mut at, saved_commit) = (recovered.purged, recovered.committed);
+            let mut at = recovered.purged;
+            let saved_commit = recovered.committed;
             recovered.first = at.log_id.map_or(0, |purged| purged.index + 1);
             // The commit index can be saved before its entry, so it is valid only if that entry is present or was
             // purged.

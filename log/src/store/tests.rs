@@ -241,7 +241,9 @@ async fn commit_index_is_restored_only_if_its_entry_is_in_the_log() {
 async fn acknowledged_entries_survive_power_failures() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let cuts = rounds(200, 2_000);
-    let (mut cut, mut seed, mut acknowledged) = (0, 0, 0);
+    let mut cut = 0;
+    let mut seed = 0;
+    let mut acknowledged = 0;
     while cut < cuts {
         seed += 1;
         let mut rng = StdRng::seed_from_u64(seed);

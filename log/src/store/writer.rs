@@ -151,7 +151,8 @@ impl Writer {
     fn commit(&mut self, commands: &[Command]) -> io::Result<Option<usize>> {
         let bytes: usize = commands.iter().map(|command| command.bytes() + STEP_BYTES).sum();
         let mut batch = Batch::with_capacity(bytes + BLOCK_BYTES);
-        let (mut count, mut last_append) = (0, self.pending.append);
+        let mut count = 0;
+        let mut last_append = self.pending.append;
         for command in commands {
             match command {
                 Command::Vote { vote, .. } => batch.push(&Step::Vote(*vote)),
@@ -188,13 +189,15 @@ impl Writer {
             self.journal.write(&mut batch)?;
             self.pending.bytes += batch.written().len();
             self.pending.batches.push(batch);
-            (self.pending.upto, self.pending.append) = (upto, append);
+            self.pending.upto = upto;
+            self.pending.append = append;
             return Ok(());
         }
         // The batch exceeds half of the journal, so it goes straight to redb once everything before it is flushed.
         self.wait_for_flush()?;
         self.journal.skip();
-        (self.pending.upto, self.pending.append) = (upto, append);
+        self.pending.upto = upto;
+        self.pending.append = append;
         let bytes = batch.written().len();
         flusher::flush(&self.shared, PendingBatches { batches: vec![batch], bytes, upto, append })?;
         self.flushed(Some(upto));
@@ -204,8 +207,10 @@ impl Writer {
     /// Starts flushing the journal's current half and switches to the other one.
     fn flush_half(&mut self) -> io::Result<()> {
         self.wait_for_flush()?;
-        let (upto, append) = (self.pending.upto, self.pending.append);
-        let (batches, bytes) = (std::mem::take(&mut self.pending.batches), std::mem::take(&mut self.pending.bytes));
+        let upto = self.pending.upto;
+        let append = self.pending.append;
+        let batches = std::mem::take(&mut self.pending.batches);
+        let bytes = std::mem::take(&mut self.pending.bytes);
         if !batches.is_empty() {
             let flushed = self.flusher.start_flush(&self.shared, PendingBatches { batches, bytes, upto, append })?;
             self.flushed(flushed);

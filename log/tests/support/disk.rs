@@ -38,7 +38,8 @@ impl DiskState {
 impl VirtualDisk {
     pub fn new(seed: u64) -> VirtualDisk {
         let rng = StdRng::seed_from_u64(seed);
-        let (synced, pending) = (Vec::new(), BTreeMap::new());
+        let synced = Vec::new();
+        let pending = BTreeMap::new();
         VirtualDisk(Arc::new(Mutex::new(DiskState {
             synced,
             pending,
@@ -131,7 +132,8 @@ impl redb::StorageBackend for VirtualDisk {
         let mut at = offset as usize;
         let mut rest = out;
         while !rest.is_empty() {
-            let (sector, within) = (at / SECTOR, at % SECTOR);
+            let sector = at / SECTOR;
+            let within = at % SECTOR;
             let step = rest.len().min(SECTOR - within);
             let (now, later) = rest.split_at_mut(step);
             match state.pending.get(&sector) {
@@ -176,7 +178,8 @@ impl redb::StorageBackend for VirtualDisk {
         let mut at = offset as usize;
         let mut rest = data;
         while !rest.is_empty() {
-            let (sector, within) = (at / SECTOR, at % SECTOR);
+            let sector = at / SECTOR;
+            let within = at % SECTOR;
             let step = rest.len().min(SECTOR - within);
             let (now, later) = rest.split_at(step);
             if !state.pending.contains_key(&sector) {

@@ -204,7 +204,8 @@ impl Log for MemoryLog {
         let sealed = cut
             .filter(|cut| cut.last().is_some_and(|last| self.seals(last)) && cut[cut.len() - 1].head.events > after.0);
         let segment = |cut: &[Arc<CommittedBatch>]| {
-            let (first, last) = (&cut[0], &cut[cut.len() - 1]);
+            let first = &cut[0];
+            let last = &cut[cut.len() - 1];
             let bytes: Vec<u8> = cut.iter().flat_map(|batch| batch.frame.iter().copied()).collect();
             SealedSegment {
                 cluster: Digest::of(&batches[0].frame),

@@ -50,7 +50,8 @@ impl<const LIMBS: usize> Default for Superaccumulator<LIMBS> {
 impl<const LIMBS: usize> Superaccumulator<LIMBS> {
     /// Adds `± size · 2^bit` units.
     pub fn add_scaled(&mut self, negative: bool, size: u128, bit: u32) {
-        let (limb, shift) = ((bit / 32) as usize, bit % 32);
+        let limb = (bit / 32) as usize;
+        let shift = bit % 32;
         let low = size << shift;
         let high = if shift == 0 { 0 } else { (size >> (128 - shift)) as u32 };
         let pieces = [low as u32, (low >> 32) as u32, (low >> 64) as u32, (low >> 96) as u32, high];
@@ -117,7 +118,8 @@ impl Sum {
 impl SquareSum {
     /// Adds the product of two finite doubles.
     pub fn add_product(&mut self, a: f64, b: f64) {
-        let ((a_negative, a, a_bit), (b_negative, b, b_bit)) = (decompose(a), decompose(b));
+        let (a_negative, a, a_bit) = decompose(a);
+        let (b_negative, b, b_bit) = decompose(b);
         // A 53-bit by 53-bit product fits in a u128.
         self.add_scaled(a_negative != b_negative, u128::from(a) * u128::from(b), a_bit + b_bit);
     }
@@ -239,7 +241,8 @@ fn round(quotient: u64, inexact: bool, exponent: i32) -> f64 {
     if dropped > 63 {
         return 0.0;
     }
-    let (kept, low) = (quotient >> dropped, quotient & ((1u64 << dropped) - 1));
+    let kept = quotient >> dropped;
+    let low = quotient & ((1u64 << dropped) - 1);
     let half = 1u64 << (dropped - 1);
     let up = low > half || (low == half && (inexact || kept & 1 == 1));
     // A carry out of the fraction increments the exponent, overflowing to infinity if need be.

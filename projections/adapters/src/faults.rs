@@ -41,8 +41,10 @@ pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
 
 /// Returns the edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
 fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let (mut before, mut row): (Vec<usize>, Vec<usize>) = (Vec::new(), (0..=b.len()).collect());
+    let a: Vec<char> = a.chars().collect();
+    let b: Vec<char> = b.chars().collect();
+    let mut before: Vec<usize> = Vec::new();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
     for i in 0..a.len() {
         let mut next = Vec::from([i + 1]);
         for j in 0..b.len() {
@@ -52,7 +54,8 @@ fn distance(a: &str, b: &str) -> usize {
             }
             next.push(best);
         }
-        (before, row) = (row, next);
+        before = row;
+        row = next;
     }
     row[b.len()]
 }

@@ -46,7 +46,8 @@ pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
 
 /// Returns the largest number below `limit` that `fits`, by binary search. `fits` must be monotonic and hold for 0.
 pub fn largest_fit(limit: u64, fits: impl Fn(u64) -> bool) -> u64 {
-    let (mut good, mut bad) = (0, limit);
+    let mut good = 0;
+    let mut bad = limit;
     while bad - good > 1 {
         let middle = good + (bad - good) / 2;
         if fits(middle) {

@@ -13,7 +13,8 @@ pub struct ShardCosts(Vec<(u64, u64)>);
 impl ShardCosts {
     /// Returns the costs of `cells` equally expensive cells, with `cells_per_shard` in every shard but the last.
     pub fn even(cells: u64, cells_per_shard: u64, cell_ns: u64) -> ShardCosts {
-        let (mut costs, rest) = (ShardCosts::default(), cells % cells_per_shard);
+        let mut costs = ShardCosts::default();
+        let rest = cells % cells_per_shard;
         costs.push(cells / cells_per_shard, cells_per_shard.saturating_mul(cell_ns));
         costs.push(u64::from(rest > 0), rest.saturating_mul(cell_ns));
         costs

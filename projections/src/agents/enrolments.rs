@@ -41,7 +41,9 @@ impl Enrolment {
     pub fn new(
         EnrolmentCreated { provider, anchor, name, expires_at, uses_max, token_digest }: EnrolmentCreated,
     ) -> Self {
-        let (use_count, is_revoked, ends_at) = (0, false, None);
+        let use_count = 0;
+        let is_revoked = false;
+        let ends_at = None;
         Enrolment { provider, anchor, name, expires_at, uses_max, use_count, is_revoked, token_digest, ends_at }
     }
 

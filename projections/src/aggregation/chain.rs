@@ -160,7 +160,8 @@ impl ResultChains {
     }
 
     pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
-        let (chain, mut shards) = (self.chain_mut(e.agent), e.shards.iter());
+        let chain = self.chain_mut(e.agent);
+        let mut shards = e.shards.iter();
         for run in &e.results {
             let inline: Option<Arc<[u8]>> = run.inline.as_deref().map(Into::into);
             for shard in shards.by_ref().take(run.count as usize) {
@@ -217,7 +218,9 @@ impl ResultChains {
     pub(crate) fn void(&mut self, agent: AgentId, position: u64) -> EventIndex {
         let result = self.chain_mut(agent).result_mut(position);
         // The void takes the result out of its accrual, which a late signature must not do a second time.
-        (result.outcome, result.inline, result.accrual) = (Outcome::Voided, None, None);
+        result.outcome = Outcome::Voided;
+        result.inline = None;
+        result.accrual = None;
         result.received
     }
 

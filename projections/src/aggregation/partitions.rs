@@ -98,7 +98,8 @@ impl StageAccumulators {
 
 /// Returns how many partitions fit into `free_bytes`, at least 1, and an upper bound on their memory.
 fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u16, u64) {
-    let (index_bytes, each) = (shard_count * SHARD_BYTES, accumulator_bytes.saturating_add(PARTITION_BYTES));
+    let index_bytes = shard_count * SHARD_BYTES;
+    let each = accumulator_bytes.saturating_add(PARTITION_BYTES);
     match ((free_bytes / MEMORY_DIVISOR).saturating_sub(index_bytes) / each).min(shard_count).min(PARTITIONS_MAX) {
         0 | 1 => (1, 0),
         count => (count as u16, count * each + index_bytes),

@@ -170,7 +170,8 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
             }
             Some((Err(item), CHUNK_ITEMS_MAX)) => {
                 let items = self.items_mut(at);
-                let (keys, values) = (items.keys.split_off(half), items.values.split_off(half));
+                let keys = items.keys.split_off(half);
+                let values = items.values.split_off(half);
                 self.insert_chunk(at + 1, keys, values);
                 match item > half {
                     true => self.insert_item(at + 1, item - half, key, value),
@@ -413,7 +414,9 @@ mod tests {
 
     #[test]
     fn matches_a_btree_map() {
-        let (mut map, mut model, mut random) = (CowMap::default(), BTreeMap::new(), Random(7));
+        let mut map = CowMap::default();
+        let mut model = BTreeMap::new();
+        let mut random = Random(7);
         for step in 0..20_000 {
             let key = random.below(700);
             match random.below(5) {
@@ -436,10 +439,13 @@ mod tests {
         // With only a few keys that start a group, groups span many chunks.
         let sparse: Vec<u32> = (0..900).filter(|key| !starts_group(key) || key % 7 == 0).collect();
         for keys in [(0..900).collect(), sparse] {
-            let (mut map, mut random, mut roots) = (CowMap::default(), Random(3), BTreeSet::new());
+            let mut map = CowMap::default();
+            let mut random = Random(3);
+            let mut roots = BTreeSet::new();
             for step in 0..600 {
                 let first = random.below(keys.len() as u32) as usize;
-                let (count, inserts) = (if step % 5 == 0 { 150 } else { 1 }, random.below(2) == 0);
+                let count = if step % 5 == 0 { 150 } else { 1 };
+                let inserts = random.below(2) == 0;
                 let before = map.len();
                 for key in keys[first.saturating_sub(100)..].iter().take(count) {
                     _ = if inserts { map.insert(*key, step) } else { map.remove(key) };

@@ -19,7 +19,8 @@ impl ShardSet {
 
     /// Adds a run, and returns how many of its shards were new.
     pub fn insert(&mut self, run: Run) -> u64 {
-        let (mut merged, mut known) = (run, 0);
+        let mut merged = run;
+        let mut known = 0;
         // Absorb the runs that touch the new one, from right to left.
         while let Some(old) =
             self.floor(run.last.saturating_add(1)).filter(|old| old.last.saturating_add(1) >= run.first)
@@ -102,7 +103,9 @@ mod tests {
     #[test]
     fn matches_a_btree_set_at_both_ends_of_the_range() {
         for base in [0, u32::MAX - 299] {
-            let (mut set, mut model, mut random) = (ShardSet::default(), BTreeSet::new(), Random(7));
+            let mut set = ShardSet::default();
+            let mut model = BTreeSet::new();
+            let mut random = Random(7);
             for _ in 0..3000 {
                 let first = base + random.below(300);
                 let run = Run { first, last: first.saturating_add(random.below(12)) };

@@ -60,7 +60,8 @@ impl Explainer<'_> {
 
     /// Explains a lease limit that comes from the agent's trust level, if one applies.
     fn why_limited_agent(&self, id: AgentId) -> Option<Why> {
-        let (reputation, worker) = (&self.verification.trust()[id], &self.scheduler.workers()[id]);
+        let reputation = &self.verification.trust()[id];
+        let worker = &self.scheduler.workers()[id];
         let since = reputation.changed.as_ref().map(|change| change.index);
         match reputation.trust_level {
             TrustLevel::Quarantined => {
@@ -89,7 +90,8 @@ impl Explainer<'_> {
     }
 
     fn why_agent(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
-        let (reputation, worker) = (&self.verification.trust()[id], &self.scheduler.workers()[id]);
+        let reputation = &self.verification.trust()[id];
+        let worker = &self.scheduler.workers()[id];
         if reputation.trust_level == TrustLevel::Removed {
             let why = self.trust_level(id).unwrap_or_default();
             let since = reputation.changed.as_ref().map(|change| change.index);
@@ -160,7 +162,8 @@ impl Explainer<'_> {
             return why;
         }
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
-        let (leases, window) = (worker.leases, worker.window);
+        let leases = worker.leases;
+        let window = worker.window;
         let (code, headline) = match (pending.len(), fits.len()) {
             (0, _) => {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))

@@ -29,7 +29,8 @@ impl Explainer<'_> {
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
         let after = ["not draining", "with no prior failure", "with a free slot"];
-        let (first, last) = (2, 2 + conditions.len());
+        let first = 2;
+        let last = 2 + conditions.len();
         let mut counts = alloc::vec![0u64; last + after.len()];
         let mut listed = Vec::new();
         let mut lost_but_matching = false;

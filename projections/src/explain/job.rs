@@ -18,7 +18,8 @@ impl Explainer<'_> {
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
         if job.metering.is_some() && job.ended.is_none() {
-            let (planned, max) = (job.hold?.amount, job.submitted.limits.max_credits());
+            let planned = job.hold?.amount;
+            let max = job.submitted.limits.max_credits();
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
         }
         let planned = match job.hold {
@@ -148,7 +149,8 @@ impl Explainer<'_> {
                     count => format!("The job cannot run more than {count} at once: {}", message::of_job(id, &failure)),
                 };
                 let mut why = Why::new(Reason::WaitingForCredits, since, headline);
-                let (project, has_next_stage) = (job.project(), job.has_next_stage());
+                let project = job.project();
+                let has_next_stage = job.has_next_stage();
                 let missing = self.missing_credits(id, job);
                 why.suggestions.extend(missing.map(|amount| Remedy::AddCredits {
                     project: self.0.tenants[project].name.clone(),
@@ -188,7 +190,8 @@ impl Explainer<'_> {
     /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         let work = self.scheduler.work(id).expect("an admitted, open job has work");
-        let (leased, unit) = (job.running_count(), unit_of(job));
+        let leased = job.running_count();
+        let unit = unit_of(job);
         let in_phase = |phase| self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == phase).count();
         let phases = match [Phase::Fetching, Phase::Delivering].map(in_phase) {
             [0, 0] => String::new(),

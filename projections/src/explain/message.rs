@@ -101,7 +101,8 @@ pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
     match failure {
         Reported(reported) => reported.text.clone(),
         Memory { pointer, bytes, limit } => {
-            let (needed, limit) = (bytes.div_ceil(1 << 20), limit >> 20);
+            let needed = bytes.div_ceil(1 << 20);
+            let limit = limit >> 20;
             format!("{pointer}: {work} needs {needed} MiB of memory on the hub, which exceeds the limit of {limit} MiB")
         }
         TimedOut(limit) => format!("{work} timed out after {} s", limit.0 / 1000),

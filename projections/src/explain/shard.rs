@@ -143,7 +143,8 @@ impl Explainer<'_> {
         let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
         if let Some(retry) = retry.filter(|r| r.ready_at > self.at) {
-            let (attempt, left) = (retry.attempt, time_left(self.at, retry.ready_at));
+            let attempt = retry.attempt;
+            let left = time_left(self.at, retry.ready_at);
             let excused = match work.excused_count(id.shard) {
                 0 => String::new(),
                 n => format!(
@@ -160,7 +161,8 @@ impl Explainer<'_> {
             Some(retry) if self.avoids(retry) => &retry.avoid,
             _ => &[],
         };
-        let (demand, unit) = (work.demand(job, id.shard), unit_of(job));
+        let demand = work.demand(job, id.shard);
+        let unit = unit_of(job);
         let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
@@ -211,7 +213,8 @@ impl Explainer<'_> {
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
         why.suggestions.extend(obstacle.into_iter().flat_map(|obstacle| obstacle.remedies));
-        let (project, quota) = (job.project(), self.tenants[job.project()].quota.shards);
+        let project = job.project();
+        let quota = self.tenants[job.project()].quota.shards;
         why.suggestions.extend(match code {
             Reason::NoAgents => Some(Remedy::InviteAgent),
             // The next higher priority doubles the job's share within its project.
@@ -255,7 +258,8 @@ impl Explainer<'_> {
     }
 
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, is_retry: bool, matching: u64) -> (Reason, String) {
-        let (busy, unit) = (format!("{} busy", all_matching(matching)), unit_of(job));
+        let busy = format!("{} busy", all_matching(matching));
+        let unit = unit_of(job);
         let code = self.served_before(id.job, job, work, is_retry);
         let headline = match code {
             _ if is_retry => format!("{busy}; requeued {unit}s are scheduled first"),

@@ -34,7 +34,8 @@ impl Exporter {
         recorded: RecordedBatch<'_>,
         adapters: &dyn Adapters,
     ) -> Result<(), Incompatible> {
-        let (range, batch) = (self.first..=self.last, recorded.batch);
+        let range = self.first..=self.last;
+        let batch = recorded.batch;
         let mut events = Vec::new();
         world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
@@ -45,7 +46,8 @@ impl Exporter {
         if last.place.index == batch.last_event() {
             last.head = Some(recorded.head.digest);
         }
-        let (first, last) = (events[0].place.index, events[events.len() - 1].place.index);
+        let first = events[0].place.index;
+        let last = events[events.len() - 1].place.index;
         self.seen = Some((self.seen.map_or(first, |(first, _)| first), last));
         self.head = recorded.head.digest;
         self.batches += 1;

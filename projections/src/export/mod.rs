@@ -106,7 +106,8 @@ pub fn render(
     world: &World,
 ) -> Exported {
     let id = job_of(place.index, event);
-    let (job, checks) = (id.and_then(|id| world.jobs.get(id)), id.map(|id| world.verification.of_job(id)));
+    let job = id.and_then(|id| world.jobs.get(id));
+    let checks = id.map(|id| world.verification.of_job(id));
     let checks = checks.unwrap_or_default();
     render_in(place, &data::Context { index: place.index, event, meta, by, world, job, checks })
 }
@@ -119,7 +120,8 @@ pub fn render_retired(
     record: &RetiredJob,
     world: &World,
 ) -> Exported {
-    let (job, checks) = (Some(&record.job), record.checks);
+    let job = Some(&record.job);
+    let checks = record.checks;
     render_in(place, &data::Context { index: place.index, event, meta: None, by, world, job, checks })
 }
 

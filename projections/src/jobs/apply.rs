@@ -95,7 +95,8 @@ impl Jobs {
         prices: u32,
         now: Now,
     ) {
-        let (id, policy) = (JobId::from_event(now.index), adapter.policy(&e.spec));
+        let id = JobId::from_event(now.index);
+        let policy = adapter.policy(&e.spec);
         let dependencies = e.after.iter().map(|dependency| dependency.job);
         let awaited: Arc<[JobId]> = dependencies.filter(|job| self.open(*job).is_some()).collect();
         let job = Job {
@@ -163,7 +164,8 @@ impl Jobs {
     /// Records that the current event belongs to a job.
     pub(crate) fn touch(&mut self, id: JobId, now: Now) {
         let job = self.job_mut(id);
-        (job.updated, job.updated_at) = (now.index, now.at);
+        job.updated = now.index;
+        job.updated_at = now.at;
     }
 
     pub(crate) fn change(&mut self, e: &JobChanged, index: EventIndex) {
@@ -213,7 +215,9 @@ impl Jobs {
             }
             job.stages.push(stage);
             if let reused @ 1.. = job.reused_task_count() {
-                (job.accepted_count, job.folded_count, job.succeeded_task_count) = (reused, reused, reused);
+                job.accepted_count = reused;
+                job.folded_count = reused;
+                job.succeeded_task_count = reused;
             }
         });
         self.set_unfunded(id, true);
@@ -361,7 +365,8 @@ impl Jobs {
 
     /// Counts the tasks of a row as finished, and gives the row its sequence number.
     pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
-        let (job, count) = (self.job_mut(row.job), row.batch.count());
+        let job = self.job_mut(row.job);
+        let count = row.batch.count();
         job.folded_count += count;
         *match row.outcome {
             RowOutcome::Cancelled => &mut job.cancelled_task_count,
@@ -425,7 +430,8 @@ impl Jobs {
         self.update(id, |job| {
             for stage in &mut job.stages[usize::from(last_valid) + 1..] {
                 // New stages will follow, even if this one was meant to be the last.
-                (stage.discarded, stage.last) = (true, false);
+                stage.discarded = true;
+                stage.last = false;
                 job.accumulator_bytes -= core::mem::take(&mut stage.accumulator_bytes);
             }
             if let (Some(hold), Some(held)) = (&mut job.hold, held) {
@@ -450,8 +456,12 @@ impl Jobs {
         self.with_failed_tasks.remove(&id);
         self.resolve_dependencies(id, state, now);
         self.update(id, |job| {
-            (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
-            (job.paused, job.started_count, job.accepts_tasks) = (None, 0, false);
+            job.state = state;
+            job.ended = Some(now.index);
+            job.ended_at = Some(now.at);
+            job.paused = None;
+            job.started_count = 0;
+            job.accepts_tasks = false;
             job.awaited = Arc::default();
             job.result.take_if(|_| error.is_some());
             job.error = error;

@@ -357,7 +357,8 @@ impl Job {
 
     /// Returns how long a shard may run, if it is metered and has been planned.
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
-        let (metering, stage) = (self.metering?, self.stage_of(shard)?);
+        let metering = self.metering?;
+        let stage = self.stage_of(shard)?;
         Some(
             stage
                 .needs

@@ -71,14 +71,15 @@ impl TaskTimes {
     /// Adds the time of an attempt that ran `task_count` tasks.
     pub(crate) fn add(&mut self, time: DurationMs, task_count: u32) {
         let mean = |old: u64, new: u64| if self.count == 0 { new } else { (old * (MEMORY - 1) + new) / MEMORY };
-        (self.mean_ms, self.task_us) =
-            (mean(self.mean_ms, time.0), mean(self.task_us, time.0 * 1000 / u64::from(task_count)));
+        self.mean_ms = mean(self.mean_ms, time.0);
+        self.task_us = mean(self.task_us, time.0 * 1000 / u64::from(task_count));
         self.count += 1;
     }
 
     /// Stops counting the tasks as short, until a few more results say that they are.
     pub(crate) fn assume_long(&mut self) {
         self.mean_ms = self.mean_ms.max(2 * SHORT_MS_MAX);
-        (self.task_us, self.overhead_ms) = (self.mean_ms * 1000, 0);
+        self.task_us = self.mean_ms * 1000;
+        self.overhead_ms = 0;
     }
 }

@@ -37,7 +37,8 @@ impl Ledger {
             let detail = "must list known kinds once each, with a numerator and denominator below 2^27";
             Rejection::out_of_range("/prices", detail)
         })?;
-        let (shares, whole) = ([e.payout, e.fee, e.verification], 1 << 100);
+        let shares = [e.payout, e.fee, e.verification];
+        let whole = 1 << 100;
         ensure(shares.iter().all(is_valid) && shares.iter().map(|share| share.of(whole)).sum::<u128>() <= whole, || {
             Rejection::out_of_range("/payout", "payout, fee and verification must add up to at most 1")
         })

@@ -20,7 +20,8 @@ impl Ledger {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
-                let (project, paid_by_hub) = (jobs[job].project(), !purpose.is_charged());
+                let project = jobs[job].project();
+                let paid_by_hub = !purpose.is_charged();
                 let accrual =
                     Accrual { job, project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
                 let payout = self.split(&accrual, count).payout;
@@ -121,7 +122,8 @@ impl Ledger {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
         let accrual = self.resolve(e.of, count, true);
         // The difference of two charges, unlike the charge for `count` results, leaves no rounding remainder.
-        let (before, after) = (self.split(&accrual, accrual.count), self.split(&accrual, accrual.count - count));
+        let before = self.split(&accrual, accrual.count);
+        let after = self.split(&accrual, accrual.count - count);
         self.earnings.get_or_default(accrual.provider).earned -= before.payout - after.payout;
         if accrual.paid_by_hub {
             self.add_to_budget(accrual.project, before.payout - after.payout);
@@ -150,7 +152,8 @@ impl Ledger {
         let accrual = self.resolve(id, count, false);
         // The difference of two payouts, so that the parts add up to the whole.
         let signed_count = accrual.count - accrual.unsigned_count;
-        let (before, after) = (self.split(&accrual, signed_count), self.split(&accrual, signed_count + count));
+        let before = self.split(&accrual, signed_count);
+        let after = self.split(&accrual, signed_count + count);
         if !accrual.paid_by_hub {
             self.add_to_budget(accrual.project, after.hub_share() - before.hub_share());
         }

@@ -170,7 +170,8 @@ impl Ledger {
         if self.shortfall(job, rate, count).0 == 0 {
             return rate;
         }
-        let (budget, share) = (self.verification_budget(job.project()).0, self.table(job.prices).payout);
+        let budget = self.verification_budget(job.project()).0;
+        let share = self.table(job.prices).payout;
         let each = budget * u128::from(share.den) / (u128::from(share.num) * u128::from(count));
         Rate { num: u64::try_from(each).expect("the rate is below one that the budget cannot afford"), den: 1 }
     }
@@ -258,7 +259,8 @@ impl Ledger {
         };
         let charge = |shard| {
             let number = job.stage_number_of(shard);
-            let (stage, costs) = (&job.stages[usize::from(number)], self.shard_costs.get(&(id, number)));
+            let stage = &job.stages[usize::from(number)];
+            let costs = self.shard_costs.get(&(id, number));
             price.of_shard(costs.map_or(stage.shard_cost_ns, |costs| costs.of(stage.local(shard))))
         };
         // Usually all shards are in one stage, and all shards of that stage cost the same.

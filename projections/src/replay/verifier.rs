@@ -113,7 +113,8 @@ impl<'a> Verifier<'a> {
 
     fn fail(&mut self, (code, index, detail): BatchFault, offset: usize) {
         let Head { events, batches, .. } = self.report.world.head;
-        let (index, batch) = (index.unwrap_or(EventIndex(events.saturating_add(1))), batches.saturating_add(1));
+        let index = index.unwrap_or(EventIndex(events.saturating_add(1)));
+        let batch = batches.saturating_add(1);
         self.report.fault = Some(Fault { code, index, batch, offset, last_good_index: EventIndex(events), detail });
     }
 
@@ -124,7 +125,8 @@ impl<'a> Verifier<'a> {
     fn start_from(&mut self, snapshot: World) -> Result<(), BatchFault> {
         let world = &self.report.world;
         if world.head == Head::default() {
-            (self.report.start, self.report.world) = (snapshot.head, snapshot);
+            self.report.start = snapshot.head;
+            self.report.world = snapshot;
         } else if snapshot.head == world.head && snapshot.state_digest() != world.state_digest() {
             let detail = "the file's snapshot differs from the replayed state";
             return Err((FaultCode::SnapshotDiffers, None, detail.into()));
@@ -234,7 +236,9 @@ impl<'a> Verifier<'a> {
         for run in &e.results {
             for shard in shards.by_ref().take(run.count as usize) {
                 let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
-                let (spec, plan, local) = (stage.spec(submitted), &stage.plan_body, stage.local(shard));
+                let spec = stage.spec(submitted);
+                let plan = &stage.plan_body;
+                let local = stage.local(shard);
                 // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
                 // longer says which, but the result does not count then either.
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };

@@ -9,7 +9,8 @@ use forge_event::*;
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     ensure(at >= world.at, || Rejection::TimeGoesBack)?;
     world.tenants.authorise(fact, at, &world.agents)?;
-    let (event, by) = (&fact.event, fact.origin.as_ref());
+    let event = &fact.event;
+    let by = fact.origin.as_ref();
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
     match event {
         Event::LeaderStarted(_)

@@ -90,7 +90,8 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         // These are long overdue, and remain only if the clock has jumped and earlier steps have a backlog.
         let has_work = !world.scheduler.leases().of(agent).is_empty()
             || world.aggregation.chains()[agent].accepted().next().is_some();
-        let (provider, held) = (world.agents[agent].provider, world.ledger.holdback().releasable(agent, 0, world.at));
+        let provider = world.agents[agent].provider;
+        let held = world.ledger.holdback().releasable(agent, 0, world.at);
         if has_work || d.is_full() {
             break;
         }

@@ -133,7 +133,8 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
 }
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
-    let (now, has_tasks) = (world.now(), e.job.is_some_and(|job| world.jobs[job].tasks.is_some()));
+    let now = world.now();
+    let has_tasks = e.job.is_some_and(|job| world.jobs[job].tasks.is_some());
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     let blobs = world.tenants.blobs_mut();
     let Some((_, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };

@@ -62,7 +62,8 @@ impl Decider<'_> {
 }
 
 pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
-    let (assignable, withheld) = (ASSIGNED_SHARDS_MAX, BTreeSet::new());
+    let assignable = ASSIGNED_SHARDS_MAX;
+    let withheld = BTreeSet::new();
     let d = &mut Decider {
         world,
         adapters,

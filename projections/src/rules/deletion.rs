@@ -77,7 +77,8 @@ fn check_manifests_read(world: &World, project: ProjectId, action: &str) -> Admi
 }
 
 pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
-    let (blobs, action) = (world.tenants.blobs(), "delete the blob");
+    let blobs = world.tenants.blobs();
+    let action = "delete the blob";
     let blob = blobs.usable(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
     check_requested_or_expired(world, by, e.project, world.expiry_of_blob(e.project, blob), at)?;
     let reasons = describe_holders(world, blobs.holders(e.project, &e.digest));

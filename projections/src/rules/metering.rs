@@ -17,8 +17,8 @@ use forge_event::*;
 
 /// Returns how long a live attempt can have run at most, and no more than `claimed`.
 fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
-    let (job, grant) =
-        (&world.jobs[lease.job], world.scheduler.leases().find(agent, lease).expect("the lease is live"));
+    let job = &world.jobs[lease.job];
+    let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
     let (limit, metering) = job.time_limit(lease.shard).zip(job.metering).expect("the job is metered");
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
     claimed.min(world.at.since(grant.assigned_at)).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
@@ -32,7 +32,8 @@ fn bill(
     claims: impl Iterator<Item = DurationMs>,
 ) -> Vec<DurationMs> {
     let LeaseEnd { agent, job: id, attempt, shards, .. } = end;
-    let (job, count) = (&world.jobs[id], shards.count());
+    let job = &world.jobs[id];
+    let count = shards.count();
     let times =
         Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
     let core_ms = shards
@@ -43,10 +44,8 @@ fn bill(
     let core_ms = world.scheduler.workers_mut().take_core_time(agent, core_ms, world.at);
     let total = world.ledger.price_of(job).expect("an admitted job has a price").of_core_ms(core_ms.into());
     if total > 0 || purpose == Purpose::Result {
-        let (rate, results) = (
-            Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count },
-            PaidResults { agent, attempt, shards: shards.clone() },
-        );
+        let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
+        let results = PaidResults { agent, attempt, shards: shards.clone() };
         world.batch.unpaid.push_back(UnpaidResults {
             job: id,
             results,
@@ -73,7 +72,8 @@ fn bill(
 pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
     let claims =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
-    let (times, was_known) = (bill(world, end, Purpose::Result, claims), world.jobs[end.job].task_times.are_known());
+    let times = bill(world, end, Purpose::Result, claims);
+    let was_known = world.jobs[end.job].task_times.are_known();
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
@@ -198,7 +198,8 @@ pub(super) fn settle(d: &mut Decider<'_>) {
     while let Some(id) = d.world.batch.metered.pop_first() {
         let Some(escrow) = Escrow::of(d.world, id) else { continue };
         let job = &d.world.jobs[id];
-        let (project, hold) = (job.project(), job.hold.expect("only admitted jobs are noted"));
+        let project = job.project();
+        let hold = job.hold.expect("only admitted jobs are noted");
         if !job.is_starved {
             if let Some(amount) = escrow.surplus() {
                 d.emit(CreditReleased { job: id, project, of: hold.transfer, amount });

@@ -70,7 +70,8 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
 
 /// Notes that accepted results have to be paid for in this batch, and by whom.
 pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
-    let (job, cause) = (e.job, world.batch.index);
+    let job = e.job;
+    let cause = world.batch.index;
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
         let bill = |world: &mut World, purpose, shards: Runs, partners| {
             if !shards.is_empty() {
@@ -97,7 +98,8 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
 
 /// Returns whether a job's price includes these answers to spot checks. It includes none that a wrong result caused.
 fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
-    let (job, recall) = (&world.jobs[id], world.verification.recalls().of_job(id));
+    let job = &world.jobs[id];
+    let recall = world.verification.recalls().of_job(id);
     let is_confirmation = |shard| {
         let check = world.verification.spot_checks().get(id, shard);
         job.is_decisive(shard)
@@ -166,7 +168,8 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
     let reputation = &world.verification.trust()[agent];
     // Spot checks that are already under way say nothing about these results.
     let confirmations = reputation.independent_count + u64::from(world.verification.spot_checks().count_of(agent));
-    let (is_frozen, now) = (reputation.is_holdback_frozen(), world.now());
+    let is_frozen = reputation.is_holdback_frozen();
+    let now = world.now();
     world.ledger.hold_back(agent, accrual, count, confirmations, is_frozen, now);
     // A signature can arrive after its session has ended, and the agent must outlast the holdback.
     if world.agents[agent].session.is_none() {
@@ -203,13 +206,15 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
 /// Has the `partners` of `count` recomputed results make up half of what the verification budget cannot pay for them,
 /// as far as their earnings from the project are still held.
 fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut partners: Vec<AgentId>) {
-    let (project, shortfall) = (d.world.jobs[job].project(), d.world.ledger.shortfall(&d.world.jobs[job], rate, count));
+    let project = d.world.jobs[job].project();
+    let shortfall = d.world.ledger.shortfall(&d.world.jobs[job], rate, count);
     if shortfall.0 == 0 {
         return;
     }
     partners.sort_unstable();
     for results in partners.chunk_by(|a, b| a == b) {
-        let (agent, due) = (results[0], Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count)));
+        let agent = results[0];
+        let due = Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count));
         let amount = d.world.ledger.holdback().held(agent).remove(&project).unwrap_or_default().min(due);
         if amount.0 > 0 {
             d.emit(CreditShared { job, agent, provider: d.world.agents[agent].provider, amount });

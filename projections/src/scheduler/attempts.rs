@@ -51,7 +51,8 @@ impl Meter {
     fn add(&mut self, attempt: &Observed, sign: i64) {
         let cores = sign * i64::from(attempt.cores);
         let running_cores = if attempt.phase == Phase::Running { cores } else { 0 };
-        (self.count, self.running_cores) = (self.count + sign, self.running_cores + running_cores);
+        self.count += sign;
+        self.running_cores += running_cores;
         self.base_ms +=
             i128::from(cores) * i128::from(attempt.ran.0) - i128::from(running_cores) * i128::from(attempt.at.0);
     }

@@ -31,7 +31,8 @@ impl Scheduler {
         count: u32,
         origin: EventIndex,
     ) {
-        let (work, next) = (self.work_mut(id), first.saturating_add(count));
+        let work = self.work_mut(id);
+        let next = first.saturating_add(count);
         let Some(last) = work.batches.get(&first).copied().filter(|last| next <= *last) else { return };
         if count == 1 {
             work.batches.remove(&first)

@@ -75,7 +75,8 @@ impl Scheduler {
         }
         self.leases.retime(agent, |grant| {
             if refused.contains(&grant.job) {
-                (grant.deadline, grant.limit) = (Deadline::default(), Deadline::default());
+                grant.deadline = Deadline::default();
+                grant.limit = Deadline::default();
                 grant.withdrawn.get_or_insert(cause);
             }
         });

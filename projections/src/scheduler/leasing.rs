@@ -57,7 +57,8 @@ impl Scheduler {
         now: Now,
         mut because: impl FnMut(EventIndex),
     ) -> bool {
-        let (count, first) = (e.shards.count(), e.shards.0[0].first);
+        let count = e.shards.count();
+        let first = e.shards.0[0].first;
         let work = self.work.get_mut(&e.job).expect("only shards of open jobs are assigned");
         let is_first = e.role == Role::Work && work.retry(first).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
@@ -227,7 +228,8 @@ impl Scheduler {
             released.count += count;
             released.prefetched_count += if grant.reserved == Resources::NONE { count } else { 0 };
             released.reserved = released.reserved.plus(grant.reserved.times(count));
-            (released.is_work, released.are_tasks) = (grant.role.is_work(), grant.are_tasks);
+            released.is_work = grant.role.is_work();
+            released.are_tasks = grant.are_tasks;
             // A shard with a reservation does not wait for the others.
             released.grant = (grant.assigned_at, if grant.reserved == Resources::NONE { grant.held } else { 1 });
             granted_by(grant.assigned);
@@ -265,7 +267,8 @@ impl Scheduler {
         let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
         let released = self.release(end, |_| ());
         self.locality.record_download(job, e.shards.0[0].first, e.agent);
-        let (mut slowdown, mut losers) = (None, Vec::new());
+        let mut slowdown = None;
+        let mut losers = Vec::new();
         if released.is_work {
             let work = self.work_mut(e.job);
             assert!(work.accepted.insert_all(&e.shards) == released.count, "a shard must be accepted only once");

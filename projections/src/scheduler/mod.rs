@@ -116,7 +116,8 @@ impl JobWork {
         let mut demand = job.demand(shard);
         if let Some(raised) = self.raised.get(&shard) {
             let required = &mut demand.to_mut().required;
-            (required.mem_bytes_min, required.scratch_bytes_min) = (raised.memory_bytes, raised.scratch_bytes);
+            required.mem_bytes_min = raised.memory_bytes;
+            required.scratch_bytes_min = raised.scratch_bytes;
         }
         if self.retry(shard).is_some_and(Retry::is_suspect) {
             demand.to_mut().sharing = Sharing::Exclusive;
@@ -366,7 +367,9 @@ impl Scheduler {
             retry.overruns += u32::from(e.reason == RequeueReason::Expired);
             retry.full_disk_count += AttemptNumber::from(e.reason == RequeueReason::DiskFull);
             retry.attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
-            (retry.ready_at, retry.origin, retry.pending) = (ready_at, now.index, true);
+            retry.ready_at = ready_at;
+            retry.origin = now.index;
+            retry.pending = true;
             self.backoff.set_member((ready_at, e.job, shard), !work.is_paused);
         }
     }

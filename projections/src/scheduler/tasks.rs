@@ -208,7 +208,8 @@ impl Scheduler {
     /// Stops or resumes giving out a job's new tasks. Call it whenever the number of its requeued ones changes.
     pub(crate) fn limit_requeued_tasks(&mut self, id: JobId) {
         let work = self.work_mut(id);
-        let (is_backlogged, queue) = (work.retry_count() >= REQUEUED_TASKS_MAX, work.queue());
+        let is_backlogged = work.retry_count() >= REQUEUED_TASKS_MAX;
+        let queue = work.queue();
         match (core::mem::replace(&mut work.is_backlogged, is_backlogged), is_backlogged) {
             (false, true) => self.fair_share.remove(queue, id),
             (true, false) => self.enqueue(id),
@@ -233,7 +234,8 @@ impl Scheduler {
     /// Starts an exclusion, which is already part of the demand of `job`.
     pub(crate) fn exclude(&mut self, e: &AgentExcluded, job: &Job, now: Now) {
         let streak = self.tasks.streaks.get_or_default((e.job, e.agent));
-        (streak.exclusion_count, streak.excluded) = (streak.exclusion_count + 1, Some((now.index, e.until)));
+        streak.exclusion_count += 1;
+        streak.excluded = Some((now.index, e.until));
         self.tasks.readmissions.insert((e.until, e.job, e.agent), ());
         self.reshape(e.job, job);
     }

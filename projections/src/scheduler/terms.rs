@@ -180,7 +180,8 @@ impl Scheduler {
             // Giving up on a delivery would cost as much time again as the attempt has taken.
             _ => TASK_PHASE.max(at.since(grant.assigned_at)),
         };
-        let (assigned, limit) = (grant.assigned, cluster.deadline(at.after(time)));
+        let assigned = grant.assigned;
+        let limit = cluster.deadline(at.after(time));
         if grant.withdrawn.is_none() {
             self.leases.extend_limit(agent, assigned, limit);
         }

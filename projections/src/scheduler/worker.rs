@@ -235,7 +235,8 @@ impl Worker {
         // What is in transit keeps no core busy.
         let delay_ms = self.link.delay_ms();
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
-        let (short_ms, long_ms) = (short_ms + transit_ms, long_ms + 2 * transit_ms);
+        let short_ms = short_ms + transit_ms;
+        let long_ms = long_ms + 2 * transit_ms;
         let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cores) * ms / time.0.max(1));
         let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
         let window_min = wanted.min(self.window_max().into()) as u32;

@@ -178,8 +178,10 @@ impl Workers {
         self.leave_class(e.agent);
         *self.provider_classes.get_or_default((provider, class)) += 1;
         self.update(e.agent, |worker| {
-            (worker.class, worker.is_connected, worker.is_draining, worker.freed_by) =
-                (Some(class), true, false, index);
+            worker.class = Some(class);
+            worker.is_connected = true;
+            worker.is_draining = false;
+            worker.freed_by = index;
             worker.core_time.take(0, worker.capacity.cores, at);
             worker.leaves_at = e.capabilities.time_left.map(|left| at.after(left));
             worker.capacity = e.capabilities.resources(e.slots);
@@ -215,7 +217,8 @@ impl Workers {
     /// Adopts what follows from an agent's trust level.
     pub(crate) fn set_trust(&mut self, id: AgentId, lease_limit: u32, is_suspect: bool) {
         self.update(id, |worker| {
-            (worker.lease_limit, worker.is_suspect) = (lease_limit, is_suspect);
+            worker.lease_limit = lease_limit;
+            worker.is_suspect = is_suspect;
             worker.window = worker.window.max(worker.window_min());
         });
     }
@@ -224,8 +227,10 @@ impl Workers {
     pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut Worker)) {
         let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
         let is_in_grace = |worker: &Worker| !worker.is_connected && worker.leases > 0;
-        let (was_in_grace, old_ready, old_class, old_gpus) =
-            (is_in_grace(worker), worker.ready, worker.class, worker.reserved.gpus);
+        let was_in_grace = is_in_grace(worker);
+        let old_ready = worker.ready;
+        let old_class = worker.class;
+        let old_gpus = worker.reserved.gpus;
         change(worker);
         let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
         worker.window = worker.window.min(lease_limit).min(worker.window_max());

@@ -132,7 +132,8 @@ impl Tenants {
     /// Checks that a project has room for one more blob.
     pub(crate) fn check_blob_quota(&self, e: &BlobRecorded) -> Admitted {
         let project = self.require(e.project)?;
-        let (bytes_max, count_max) = (project.blob_bytes_max(), project.blob_count_max());
+        let bytes_max = project.blob_bytes_max();
+        let count_max = project.blob_count_max();
         let used = self.blobs.usage(e.project);
         let fits = e.bytes <= bytes_max.saturating_sub(used.bytes) && used.count < count_max;
         ensure(fits, || Rejection::QuotaExceeded {

@@ -60,7 +60,8 @@ pub struct BlobUsage {
 
 impl BlobUsage {
     pub(super) fn add(&mut self, bytes: u64) {
-        (self.bytes, self.count) = (self.bytes + bytes, self.count + 1);
+        self.bytes += bytes;
+        self.count += 1;
     }
 }
 
@@ -350,7 +351,8 @@ impl Blobs {
     fn free(&mut self, project: ProjectId, BlobUsage { bytes, count }: BlobUsage) {
         self.removed_count += count;
         let usage = self.usage.get_or_default(project);
-        (usage.bytes, usage.count) = (usage.bytes - bytes, usage.count - count);
+        usage.bytes -= bytes;
+        usage.count -= count;
         if usage.count == 0 {
             self.usage.remove(&project);
         }

@@ -185,7 +185,8 @@ impl Tenants {
             // Lowering a quota does not reclaim anything that is already in use.
             Event::QuotaSet(e) => {
                 let project = self.project_mut(e.project);
-                (project.quota, project.quota_set) = (e.quota, index);
+                project.quota = e.quota;
+                project.quota_set = index;
             }
             Event::KeyCreated(e) => {
                 let KeyCreated { label, scopes, project, provider, expires_at, digest } = e.clone();
@@ -241,7 +242,8 @@ impl Tenants {
                 self.forget(scope, key);
             }
         }
-        let (scope, expires_at) = (self.idempotency_scope(by.key), now.at.after(IDEMPOTENCY_MS));
+        let scope = self.idempotency_scope(by.key);
+        let expires_at = now.at.after(IDEMPOTENCY_MS);
         self.forget(scope, idempotency);
         // A project at its limit is admitted on the strength of this key, which the sweep may not have reached yet.
         if let Some(expired) = self.expired_request(scope, now.at) {
@@ -282,7 +284,8 @@ mod tests {
 
     /// Creates a project and an API key for it.
     fn create_project(tenants: &mut Tenants, index: u64) -> (ProjectId, KeyId) {
-        let (project, scopes) = (ProjectId(index), Scope::ALL.to_vec());
+        let project = ProjectId(index);
+        let scopes = Scope::ALL.to_vec();
         tenants.apply(&ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into(), EventIndex(index));
         let key = KeyCreated {
             label: "k".into(),
@@ -307,7 +310,8 @@ mod tests {
     #[test]
     fn project_at_the_idempotency_limit_can_submit_once_for_each_expired_key() {
         let mut tenants = Tenants::default();
-        let ((_, other), (full, key)) = (create_project(&mut tenants, 1), create_project(&mut tenants, 3));
+        let (_, other) = create_project(&mut tenants, 1);
+        let (full, key) = create_project(&mut tenants, 3);
         // The other project's keys expire first, and keep the sweep busy.
         (0..20).for_each(|n| submit(&mut tenants, other, n, 0).expect("the key is accepted"));
         tenants.request_counts.insert(full, IDEMPOTENCY_COUNT_MAX - 3);

@@ -93,7 +93,9 @@ impl Project {
 
     pub(super) fn spend(&mut self, amount: Credits, now: Now) {
         if self.day != now.at.0 / DAY_MS {
-            (self.day, self.day_started, self.day_credits) = (now.at.0 / DAY_MS, now.index, Credits(0));
+            self.day = now.at.0 / DAY_MS;
+            self.day_started = now.index;
+            self.day_credits = Credits(0);
         }
         self.day_credits.0 += amount.0;
     }

@@ -52,7 +52,9 @@ mod tests {
             let digest = Digest::of(&number.to_le_bytes());
             Event::from(EnrolmentCreated::single_use(provider, false, Timestamp(1), digest))
         };
-        let (full, other, mut agents) = (ProviderId(1), ProviderId(2), Agents::default());
+        let full = ProviderId(1);
+        let other = ProviderId(2);
+        let mut agents = Agents::default();
         for number in 0..TOKENS_MAX {
             assert_eq!(authorise(full, &token(full, number), Scope::AgentsAdmin, &agents), Ok(()));
             let now = crate::cluster::Now { index: EventIndex(number.into()), at: Timestamp(0) };

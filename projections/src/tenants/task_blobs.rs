@@ -47,7 +47,8 @@ impl TaskBlobs {
 
     pub(super) fn remove(&mut self, job: JobId, bytes: u64) {
         let (_, total) = self.totals.get_mut(&job).expect("the job has uploaded the blob");
-        (total.bytes, total.count) = (total.bytes - bytes, total.count - 1);
+        total.bytes -= bytes;
+        total.count -= 1;
     }
 
     /// Has `job` hold all that `from` holds.

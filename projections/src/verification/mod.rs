@@ -107,7 +107,8 @@ impl Verification {
     /// above 100 if several agents check each result.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
         let setting = VerificationSetting::StandardPercent;
-        let (standard, ordered) = (self.setting(setting), ordered_checks_percent(verify));
+        let standard = self.setting(setting);
+        let ordered = ordered_checks_percent(verify);
         match verify {
             None | Some(Verify::Adaptive { assurance: Assurance::Standard }) => standard,
             // A client that pays for more checks gets more, even if the operator has raised the standard rate.
@@ -118,8 +119,10 @@ impl Verification {
 
     /// Returns the percentage of an agent's results in a job that are checked.
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
-        let (verify, reputation) = (job.submitted.verify, &self.trust[id]);
-        let (ordered, wanted) = (ordered_checks_percent(verify), self.checks_percent(verify).min(100));
+        let verify = job.submitted.verify;
+        let reputation = &self.trust[id];
+        let ordered = ordered_checks_percent(verify);
+        let wanted = self.checks_percent(verify).min(100);
         let is_adaptive = matches!(verify, None | Some(Verify::Adaptive { .. }));
         // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of quarantine.
         let is_watched =
@@ -178,7 +181,8 @@ impl Verification {
     pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32, is_unconfirmed: bool) {
         let mut checks = self.of_job(id);
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);
-        (checks.provider_count, checks.is_unconfirmed) = (provider_count, is_unconfirmed);
+        checks.provider_count = provider_count;
+        checks.is_unconfirmed = is_unconfirmed;
         // Checks elsewhere say nothing about a kind whose results may legitimately differ.
         if job.is_reproducible || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;

@@ -88,7 +88,8 @@ impl Recalls {
         let recall = self.recalls.get_or_default(job);
         recall.shards.insert_all(shards);
         recall.unqueued.insert_all(shards);
-        (recall.attempt, recall.cause) = (last_attempt, cause);
+        recall.attempt = last_attempt;
+        recall.cause = cause;
     }
 
     /// Marks recalled shards as queued, and returns the event that caused the recall.

@@ -39,7 +39,8 @@ use serde::{Deserialize, Serialize};
 /// #     fn kinds(&self) -> Vec<&'static str> { Vec::new() }
 /// # }
 ///
-/// let (mut leader, mut follower) = (World::default(), World::default());
+/// let mut leader = World::default();
+/// let mut follower = World::default();
 /// let facts = vec![ProviderCreated { name: "acme".into() }.into()];
 /// let batch = leader.derive_batch(Timestamp(1_000), [7; 32], facts, &NoAdapters)?;
 /// let frame = leader.finish_batch(&batch);

@@ -161,7 +161,9 @@ impl World {
         for agent in self.agents_for(demand).map(|id| &self.agents[id]) {
             *slots_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.slots);
         }
-        let (mut sum, mut all, mut has_profile) = (0, 0, false);
+        let mut sum = 0;
+        let mut all = 0;
+        let mut has_profile = false;
         for (cpu_class, slots) in slots_by_class {
             let key = TimingProfileKey { kind: kind.into(), adapter_version, cpu_class: cpu_class.into() };
             let profile = self.scheduler.timing_profile(&key);

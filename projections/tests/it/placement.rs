@@ -101,7 +101,8 @@ fn agent_without_leases_is_preferred() {
 fn reliable_agent_is_preferred() {
     assert_second_is_preferred(|fixture| {
         let job = fixture.submit(Hub::submission(fixture.project, 1));
-        let (agent, shards) = (fixture.agents[0], Runs::one(0));
+        let agent = fixture.agents[0];
+        let shards = Runs::one(0);
         let cancel = fixture.hub.api_fact(JobCancelRequested { job, reason: None });
         let failed = ShardReportedFailed { job, agent, epoch: 1, attempt: 1, shards, code: "crashed".into() };
         fixture.hub.batch(vec![failed.into(), cancel]).unwrap();
@@ -124,7 +125,8 @@ fn fastest_class_for_the_kind_is_preferred() {
 #[test]
 fn agent_with_cached_input_is_preferred() {
     let mut fixture = Fixture::new(&[in_region("eu"), in_region("eu")]);
-    let (project, digest) = (fixture.project, Digest::of(b"video"));
+    let project = fixture.project;
+    let digest = Digest::of(b"video");
     let recorded = fixture.hub.api_fact(BlobRecorded { project, digest, bytes: 5 << 30, ..BlobRecorded::default() });
     fixture.hub.batch(vec![recorded]).unwrap();
     let spec = format!("{{\"shards\":1,\"input\":\"{digest}\"}}").into_bytes();
@@ -150,7 +152,8 @@ fn gpu_count_limits_concurrent_shards() {
     let mut fixture = Fixture::new(&[Capabilities { gpu: Some("a100:3:80GiB".into()), ..Hub::capabilities() }]);
     let needing = |gpu: &str| Requirements { gpu: Some(gpu.into()), ..Requirements::default() };
     let submission = |gpu| JobSubmitted { requirements: needing(gpu), ..Hub::submission(fixture.project, 2) };
-    let (pairs, plain) = (submission("any:2:40GiB"), Hub::submission(fixture.project, 2));
+    let pairs = submission("any:2:40GiB");
+    let plain = Hub::submission(fixture.project, 2);
     let too_many = JobSubmitted { allow_wait: true, ..submission("a100:4") };
     let count = |fixture: &Fixture, job| {
         fixture.hub.leases(fixture.agents[0]).iter().filter(|lease: &&LeaseId| lease.job == job).count()
@@ -214,9 +217,10 @@ fn agent_that_returns_with_fewer_slots_loses_its_leases() {
 #[test]
 fn agent_classes_are_limited_for_each_provider() {
     let mut hub = Hub::new();
-    let (full, other) = (hub.provider(), hub.provider());
-    let (digest, expires_at) =
-        (|number: u64| Digest::of(format!("{number}").as_bytes()), hub.now.after(DurationMs(60_000)));
+    let full = hub.provider();
+    let other = hub.provider();
+    let digest = |number: u64| Digest::of(format!("{number}").as_bytes());
+    let expires_at = hub.now.after(DurationMs(60_000));
     let token = |number| hub.api_fact(EnrolmentCreated::single_use(full, false, expires_at, digest(number)));
     let tokens = (0..257).map(token).collect();
     let first = hub.batch(tokens).unwrap().0;
@@ -255,10 +259,13 @@ fn agent_with_more_bandwidth_is_preferred() {
 #[test]
 fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
     let mut fixture = Fixture::new(&[Hub::capabilities()]);
-    let (project, agent, admin) = (fixture.project, fixture.agents[0], fixture.hub.key);
+    let project = fixture.project;
+    let agent = fixture.agents[0];
+    let admin = fixture.hub.key;
     fixture.hub.issue(project, 10_000_000_000);
     let submit = |fixture: &mut Fixture, label: &str, priority: u8| {
-        let (hub, scopes) = (&mut fixture.hub, Scope::ALL.to_vec());
+        let hub = &mut fixture.hub;
+        let scopes = Scope::ALL.to_vec();
         let key = KeyCreated {
             label: label.into(),
             scopes,

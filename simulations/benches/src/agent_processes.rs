@@ -20,7 +20,8 @@ pub async fn run(dir: &Path, slots: u32) -> Result<()> {
     let fleet = Fleet::default();
     let tokens = std::fs::read_to_string(dir.join(TOKENS_FILE)).context("reading tokens")?;
     let enrol = |(number, token): (usize, String)| {
-        let (fleet, dir) = (fleet.clone(), dir.join(number.to_string()));
+        let fleet = fleet.clone();
+        let dir = dir.join(number.to_string());
         async move {
             fleet.enrol(&token, &dir).await?;
             anyhow::Ok(dir)

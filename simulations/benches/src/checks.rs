@@ -39,7 +39,8 @@ pub async fn run(options: &Checks, dir: &Path) -> Result<Value> {
     for _ in 0..WARM_UPS {
         seconds(standard()).await?;
     }
-    let (mut with, mut without) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for round in 0..options.rounds {
         // Alternate the order to cancel out drift.
         for has_checks in [round % 2 == 0, round % 2 == 1] {

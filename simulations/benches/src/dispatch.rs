@@ -32,7 +32,8 @@ pub async fn run(options: &Dispatch, dir: &Path) -> Result<Value> {
     let mut cluster = BenchCluster::start(dir, options.nodes, None).await?;
     cluster.enrol_agents(options.agents, options.slots).await?;
     cluster.join_agents().await?;
-    let (fsyncs, cpu_us) = (cluster.fsyncs().await?, cluster.node_cpu_us()?);
+    let fsyncs = cluster.fsyncs().await?;
+    let cpu_us = cluster.node_cpu_us()?;
     let seconds = cluster.run_null_job(options.shards, 0, 0).await?.as_secs_f64();
     let cpu_us = cluster.node_cpu_us()? - cpu_us;
     let fsyncs = cluster.fsyncs().await? - fsyncs;

@@ -61,7 +61,8 @@ pub async fn run(options: &Failover, dir: &Path) -> Result<Value> {
     let writer = Writer::start(&cluster, leader)?;
     let mut gaps: Histogram<u64> = Histogram::new(3)?;
     let mut fsyncs_of_killed = 0;
-    let (started, fsyncs_before) = (Instant::now(), cluster.fsyncs().await?);
+    let started = Instant::now();
+    let fsyncs_before = cluster.fsyncs().await?;
     for trial in 1..=options.trials {
         wait_for_agents(&cluster.client).await?;
         tokio::time::sleep(STEADY).await;

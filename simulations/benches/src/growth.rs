@@ -47,7 +47,8 @@ struct Measured {
 /// Fails if the node does not start, reports the wrong number of jobs, or uses too much memory per job.
 pub async fn run(options: &Growth, dir: &Path) -> Result<Value> {
     ensure!(options.from < options.to, "--from must be less than --to");
-    let (before, started) = (Common::before(dir).await?, Instant::now());
+    let before = Common::before(dir).await?;
+    let started = Instant::now();
     let mut cluster = BenchCluster::start(dir, 1, None).await?;
     let added = options.to - options.from;
     let small = grow(&mut cluster, options.from, options.from).await?;

@@ -34,14 +34,15 @@ struct Template {
 pub async fn append(data: &Path, count: usize) -> Result<()> {
     let offline = OfflineLog::open(NODE, data).await?;
     offline.lead().await?;
-    let (template, identity) = (Template::new()?, Identity::generate());
+    let template = Template::new()?;
+    let identity = Identity::generate();
     let commit = async |facts: Vec<Fact>| offline.commit(offline.committed.read(World::clone), facts).await;
 
     let settings = RetentionChanged { retire_after: Some(DurationMs(0)), ..RetentionChanged::default() };
     let provider = ProviderCreated { name: format!("history-{}", offline.committed.read(|world| world.head.events)) };
     let provider = ProviderId::from_event(commit(vec![request(provider), request(settings)]).await?);
-    let (public_key, expires_at) =
-        (identity.public_key(), offline.committed.read(|world| world.at.after(DurationMs(1000))));
+    let public_key = identity.public_key();
+    let expires_at = offline.committed.read(|world| world.at.after(DurationMs(1000)));
     let token = EnrolmentCreated::single_use(provider, true, expires_at, Digest::of(&public_key));
     let enrolment = commit(vec![request(token)]).await?;
     let enrolled = AgentEnrolled { provider, anchor: true, public_key, enrolment };
@@ -93,27 +94,34 @@ impl Template {
 
     /// Returns the facts that take every open job one step further, and submit and plan `new_count` more.
     fn next_batch(&self, world: &World, (agent, identity): (AgentId, &Identity), new_count: usize) -> Vec<Fact> {
-        let (mut facts, chain) = (Vec::<Fact>::new(), &world.aggregation.chains()[agent]);
+        let mut facts = Vec::<Fact>::new();
+        let chain = &world.aggregation.chains()[agent];
         let started = |effect| EffectStarted { effect, try_number: 1, node: NODE }.into();
         for (_, job) in world.jobs.with_effects_from(Default::default()) {
-            let (digest, bytes) = (Digest::of(&self.document), self.document.len() as u64);
+            let digest = Digest::of(&self.document);
+            let bytes = self.document.len() as u64;
             let document = Some(self.document.clone());
             facts.push(started(EffectId::Reduce { job, version: 1 }));
             facts.push(JobReduced { job, version: 1, try_number: 1, digest, bytes, document, summary: None }.into());
         }
         if chain.unsigned_count() > 0 {
-            let (upto, head) = (chain.position(), chain.head);
+            let upto = chain.position();
+            let head = chain.head;
             let signature = identity.sign(&signing::message(agent, upto, &head));
             facts.push(ResultsSigned { agent, upto, head, signature }.into());
         }
         for (position, grant) in (chain.position() + 1..).zip(world.scheduler.leases().of(agent)) {
             let results = vec![ResultRun { count: 1, digest: Digest::of(&[]), bytes: 0, inline: Some(Vec::new()) }];
-            let (job, attempt, shards, checks) = (grant.job, grant.attempt, grant.shards.clone(), Checks { bits: 0 });
+            let job = grant.job;
+            let attempt = grant.attempt;
+            let shards = grant.shards.clone();
+            let checks = Checks { bits: 0 };
             facts.push(ResultReceived { job, agent, epoch: EPOCH, attempt, shards, position, results, checks }.into());
         }
         for _ in 0..new_count {
             let job = JobId(world.head.events + facts.len() as u64 + 1);
-            let (shards, plan_body) = (Run { first: 0, last: 0 }, self.plan.body.clone());
+            let shards = Run { first: 0, last: 0 };
+            let plan_body = self.plan.body.clone();
             facts.push(request(self.submitted.clone()));
             facts.push(started(EffectId::Plan { job, stage: 0 }));
             facts.push(StagePlanned { job, stage: 0, try_number: 1, shards, last: true, plan_body }.into());

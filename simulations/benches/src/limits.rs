@@ -91,7 +91,8 @@ fn fdatasync_us(path: &Path) -> Result<u64> {
 
 fn blake3_bytes() -> u64 {
     let buffer = vec![0x5a; HASH_BYTES];
-    let (mut hashed, mut last) = (0u64, [0u8; 32]);
+    let mut hashed = 0u64;
+    let mut last = [0u8; 32];
     let started = Instant::now();
     while started.elapsed() < HASH_FOR {
         let mut hasher = blake3::Hasher::new();

@@ -51,7 +51,9 @@ pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {
     let report = writing.write_for(Duration::from_secs_f64(options.seconds)).await?;
     tokio::time::sleep(METRICS_INTERVAL).await;
     let after = writing.counters().await?;
-    let (fsyncs, events, batches) = (after.0 - fsyncs, after.1 - events, after.2 - batches);
+    let fsyncs = after.0 - fsyncs;
+    let events = after.1 - events;
+    let batches = after.2 - batches;
     // The hub may append a few events of its own.
     if events < report.events {
         bail!("{} events were acknowledged, but the log grew by only {events}", report.events);
@@ -94,7 +96,8 @@ struct Writing {
 
 impl Writing {
     async fn write_for(&mut self, span: Duration) -> Result<WriteReport> {
-        let (project, key) = (self.cluster.project.0, self.cluster.key.0);
+        let project = self.cluster.project.0;
+        let key = self.cluster.key.0;
         let span_ms = span.as_millis() as u64;
         let request = WriteRequest { project, key, writers: self.writers, span_ms, first: self.next };
         let report: WriteReport = match self.links.clone() {

@@ -72,13 +72,16 @@ pub async fn run(options: &Loss, dir: &Path) -> Result<Value> {
     let mut cluster = BenchCluster::start(dir, 1, Some(&PROXY.to_string())).await?;
     let (_, settings) = cluster.settings()?.pop().ok_or_else(|| anyhow!("the cluster has no nodes"))?;
     let hub = settings.listen.agents;
-    let (listen, delay) = (SocketAddr::from((PROXY, hub.port())), Duration::from_millis(options.delay));
+    let listen = SocketAddr::from((PROXY, hub.port()));
+    let delay = Duration::from_millis(options.delay);
     let proxy = LossyProxy::open(listen, hub, options.seed, delay).await.context("opening the proxy")?;
     cluster.enrol_agents(options.agents, options.slots).await?;
     cluster.join_agents().await?;
-    let (fsyncs, started) = (cluster.fsyncs().await?, Instant::now());
+    let fsyncs = cluster.fsyncs().await?;
+    let started = Instant::now();
     let mut sizes = Vec::new();
-    let (mut lossless, mut lossy) = (Counts::default(), Counts::default());
+    let mut lossless = Counts::default();
+    let mut lossy = Counts::default();
     for bytes in &options.sizes {
         sizes.push(measure(options, &cluster, &proxy, *bytes, &mut lossless, &mut lossy).await?);
     }

@@ -67,12 +67,14 @@ pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
     let jobs = run_jobs(&cluster, options.jobs).await?;
     let seconds = started.elapsed().as_secs_f64();
     let browser = Browser::log_in(&cluster).await?;
-    let (first_page, first_page_bytes) = (browser.times("/").await?, browser.first_visit_bytes().await?);
+    let first_page = browser.times("/").await?;
+    let first_page_bytes = browser.first_visit_bytes().await?;
     let jobs_page = browser.times("/jobs").await?;
     let list = list(&cluster.client).await?;
     let past = past(&cluster, &jobs, options.queries).await?;
     let dashboards_cores = dashboards(&cluster, &browser, options.dashboards).await?;
-    let (report, fsyncs) = (verified(&cluster.client.export_log().await?)?, cluster.fsyncs().await?);
+    let report = verified(&cluster.client.export_log().await?)?;
+    let fsyncs = cluster.fsyncs().await?;
     let common = Common { agents: AGENTS, fsyncs, seconds, ..before.of(&cluster, &report) };
     Ok(common.with(json!({
         "bench": "pages",
@@ -112,9 +114,11 @@ async fn run_jobs(cluster: &BenchCluster, count: usize) -> Result<Vec<u64>> {
 
 /// Measures how long it takes to list 10,000 jobs.
 async fn list(client: &Client) -> Result<Duration> {
-    let (mut took, mut token) = (Duration::ZERO, String::new());
+    let mut took = Duration::ZERO;
+    let mut token = String::new();
     for _ in 0..LIST_PAGES {
-        let (sent, path) = (Instant::now(), format!("/v1/jobs?limit=500{token}"));
+        let sent = Instant::now();
+        let path = format!("/v1/jobs?limit=500{token}");
         let page = client.send(Request::get(&path)).await?;
         took += sent.elapsed();
         let page: Value = serde_json::from_slice(&page.bytes)?;
@@ -127,15 +131,18 @@ async fn list(client: &Client) -> Result<Duration> {
 /// Runs sequential queries at random log positions. Also reports the disk space used by snapshots and the memory
 /// that the queries consumed.
 async fn past(cluster: &BenchCluster, jobs: &[u64], queries: usize) -> Result<Value> {
-    let (client, pid) = (&cluster.client, cluster.pid("n1")?);
+    let client = &cluster.client;
+    let pid = cluster.pid("n1")?;
     let rss_before = machine::rss_kib(pid)?;
     let end = client.get::<Value>("/v1/jobs?limit=1").await?["as_of_index"].as_u64().context("missing as_of_index")?;
-    let (mut random, mut times) = (StdRng::seed_from_u64(1), Histogram::<u64>::new(3)?);
+    let mut random = StdRng::seed_from_u64(1);
+    let mut times = Histogram::<u64>::new(3)?;
     for number in 0..queries {
         let at = random.random_range(jobs[0]..=end);
         let job = jobs[random.random_range(0..jobs.partition_point(|job| *job <= at))];
         let query = QUERIES[number % QUERIES.len()].replace("{job}", &format!("j{job}"));
-        let (path, sent) = (format!("{query}at={at}"), Instant::now());
+        let path = format!("{query}at={at}");
+        let sent = Instant::now();
         client.send(Request::get(&path)).await.with_context(|| path.clone())?;
         times.record(sent.elapsed().as_micros() as u64)?;
     }
@@ -159,7 +166,8 @@ async fn dashboards(cluster: &BenchCluster, browser: &Browser, count: usize) -> 
     let job = cluster.submit_null_job(SHARDS, SHARD_US, 0).await?;
     let cores = async || {
         tokio::time::sleep(SETTLE).await;
-        let (started, cpu_us) = (Instant::now(), cluster.node_cpu_us()?);
+        let started = Instant::now();
+        let cpu_us = cluster.node_cpu_us()?;
         tokio::time::sleep(MEASURED).await;
         Ok::<_, anyhow::Error>((cluster.node_cpu_us()? - cpu_us) as f64 / started.elapsed().as_micros() as f64)
     };
@@ -184,7 +192,8 @@ struct Browser {
 impl Browser {
     async fn log_in(cluster: &BenchCluster) -> Result<Browser> {
         let ca = Certificate::from_pem(cluster.nodes.ca_pem.as_bytes())?;
-        let (url, http) = (cluster.nodes.node("n1")?.url.clone(), new_connection(&ca)?);
+        let url = cluster.nodes.node("n1")?.url.clone();
+        let http = new_connection(&ca)?;
         let request = http.post(format!("{url}/login")).header("sec-fetch-site", "same-origin");
         let entered = request.body(format!("key={}", cluster.nodes.admin_key)).send().await?;
         let cookie = entered.headers().get(SET_COOKIE).and_then(|cookie| cookie.to_str().ok()?.split(';').next());
@@ -198,7 +207,8 @@ impl Browser {
 
     async fn read(&self, http: &reqwest::Client, path: &str) -> Result<String> {
         let response = self.request(http, path).send().await?;
-        let (status, location) = (response.status(), response.headers().get(LOCATION).cloned());
+        let status = response.status();
+        let location = response.headers().get(LOCATION).cloned();
         if !status.is_success() {
             bail!("{path}: {status} {location:?} {}", response.text().await?);
         }

@@ -78,7 +78,8 @@ fn timed<T>(pass: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
 
 /// Applies the recorded events of a log, on this thread.
 fn fold(bytes: &[u8]) -> Result<World> {
-    let (mut world, mut reader) = (World::default(), Reader::new(bytes)?);
+    let mut world = World::default();
+    let mut reader = Reader::new(bytes)?;
     while let Some(step) = reader.next() {
         let ArchivedBatch { batch, frame, spans, head, .. } = &step?;
         let recorded = RecordedBatch { batch, frame, head: *head, spans: Some(spans) };
@@ -117,6 +118,7 @@ async fn dispatch(dir: &Path, shards: Option<u64>) -> Result<(Vec<u8>, LogSource
     }
     let bytes = cluster.client.export_log().await?;
     std::fs::write(dir.join("replay.forge"), &bytes).context("writing the export")?;
-    let (processes, fsyncs) = (cluster.process_count(), cluster.fsyncs().await?);
+    let processes = cluster.process_count();
+    let fsyncs = cluster.fsyncs().await?;
     Ok((bytes, LogSource { nodes: 1, agents: AGENTS, processes, fsyncs }))
 }

@@ -37,7 +37,8 @@ impl Common {
 
     /// Fills in the size of the cluster and of its entire log.
     pub fn of(self, cluster: &BenchCluster, log: &replay::Report) -> Common {
-        let (nodes, processes) = (cluster.node_count(), cluster.process_count());
+        let nodes = cluster.node_count();
+        let processes = cluster.process_count();
         Common { nodes, processes, events: log.world.head.events, batches: log.world.head.batches, ..self }
     }
 
@@ -79,6 +80,7 @@ pub fn rate(count: u64, seconds: f64) -> f64 {
 pub fn median(times: &[f64]) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let (low, high) = (sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
+    let low = sorted[(sorted.len() - 1) / 2];
+    let high = sorted[sorted.len() / 2];
     (low + high) / 2.0
 }

@@ -59,7 +59,8 @@ pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
     while hub.spent.as_secs_f64() < options.seconds {
         hub.deliver_batch()?;
     }
-    let (seconds, head) = (hub.spent.as_secs_f64(), hub.world.head);
+    let seconds = hub.spent.as_secs_f64();
+    let head = hub.world.head;
     if hub.world.ledger.sum() != 0 {
         bail!("account balances do not sum to zero");
     }
@@ -195,7 +196,8 @@ impl Hub {
     /// Commits a batch of facts as a leader would, and returns the index of the first.
     fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex> {
         let batches = self.world.head.batches;
-        let (at, salt) = (self.world.at.after(self.batch_ms), Digest::of(&batches.to_le_bytes()).0);
+        let at = self.world.at.after(self.batch_ms);
+        let salt = Digest::of(&batches.to_le_bytes()).0;
         let started = Instant::now();
         let batch =
             self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact was rejected: {r}"))?;
@@ -369,7 +371,8 @@ impl Hub {
             }
             let count = shards.count();
             let run = ResultRun { count: count as u32, digest: Digest::of(b""), inline: Some(Vec::new()), bytes: 0 };
-            let (results, checks) = (vec![run], Checks { bits: 0 });
+            let results = vec![run];
+            let checks = Checks { bits: 0 };
             let received = ResultReceived { job, agent, epoch: 1, attempt, shards, position, results, checks };
             facts.push(received.into());
             position += count;

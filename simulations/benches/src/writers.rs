@@ -57,7 +57,8 @@ where
     let mut tasks = Vec::new();
     for writer in 0..request.writers {
         let send = send.clone();
-        let (mut number, step) = (request.first + writer as u64, request.writers as u64);
+        let mut number = request.first + writer as u64;
+        let step = request.writers as u64;
         tasks.push(tokio::spawn(async move {
             // One histogram per writer would thrash the CPU caches.
             let mut latencies_us: Vec<u32> = Vec::new();

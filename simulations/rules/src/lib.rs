@@ -20,7 +20,8 @@ pub const START_MS: u64 = 1_795_000_000_000;
 
 /// Calls `run` for every seed on `threads` threads, and returns the results sorted by seed.
 pub fn run_on_threads<T: Send>(seeds: &[u64], threads: usize, run: impl Fn(u64) -> T + Sync) -> Vec<T> {
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let done = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {

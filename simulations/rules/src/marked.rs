@@ -59,7 +59,8 @@ impl Adapter for Marked {
     }
 
     fn check_spec(&self, value: &Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
-        let (pointer, code) = ("/spec/shards".into(), "out-of-range");
+        let pointer = "/spec/shards".into();
+        let code = "out-of-range";
         let fault = SpecFault { pointer, code, detail: "must be at least 1".into(), fix: None };
         let shards = shard_count(value).ok_or_else(|| vec![fault])?;
         Ok(CheckedSpec { spec: timed_spec(shards, shard_seconds(value)), inputs: Vec::new() })

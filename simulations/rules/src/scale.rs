@@ -43,7 +43,8 @@ impl ScaleModel {
     }
 
     fn batch(&mut self, facts: Vec<Fact>) {
-        let (at, count) = (self.hub.world.at.after(DurationMs(1)), facts.len());
+        let at = self.hub.world.at.after(DurationMs(1));
+        let count = facts.len();
         let (_, admitted) = self.hub.batch(at, facts);
         assert_eq!(admitted, count, "a fact was rejected");
         self.follow();
@@ -77,7 +78,9 @@ impl ScaleModel {
         for (agent, leases) in &mut by_agent {
             leases.sort_unstable();
             let position = self.hub.world.aggregation.chains()[*agent].position() + 1;
-            let (job, attempt, count) = (leases[0].job, leases[0].attempt, leases.len() as u32);
+            let job = leases[0].job;
+            let attempt = leases[0].attempt;
+            let count = leases.len() as u32;
             let digest = Digest::of(b"");
             let results = vec![ResultRun { count, digest, inline: Some(Vec::new()), bytes: 0 }];
             let shards = Runs::ascending(leases.iter().map(|l| l.shard));

@@ -251,9 +251,11 @@ pub fn optimal_makespan_ms(speeds: &[Speed], shards: u64) -> u64 {
         each.sum()
     };
     assert!(done_at(u64::MAX / 1_000_000) > 0, "at least one agent must respond");
-    let (mut too_short, mut enough) = (0, 1);
+    let mut too_short = 0;
+    let mut enough = 1;
     while done_at(enough) < shards {
-        (too_short, enough) = (enough, enough * 2);
+        too_short = enough;
+        enough = enough * 2;
     }
     while enough - too_short > 1 {
         let middle = too_short.midpoint(enough);

@@ -50,7 +50,8 @@ impl<F: Adapters> StateOnly<F> {
     /// # Panics
     /// Panics if a decision differs, or the log was not kept.
     pub fn replay(self) -> u64 {
-        let (mut log, head) = (self.log.expect("the hub kept its log"), self.world.head);
+        let mut log = self.log.expect("the hub kept its log");
+        let head = self.world.head;
         log.extend(encode_trailer(&Trailer { batches: head.batches, events: head.events, head }));
         let report = verify(&log, self.adapters, Options::default());
         assert_eq!(report.fault, None, "every decision follows from the log");
@@ -64,7 +65,8 @@ impl<F: Adapters> StateOnly<F> {
 
     /// Commits a batch at `at`, dropping rejected facts. Returns its first index and the admitted fact count.
     pub fn batch(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
-        let (salt, world) = (self.rng.bytes(), &mut self.world);
+        let salt = self.rng.bytes();
+        let world = &mut self.world;
         world.begin_batch(at, salt);
         let admitted = facts.into_iter().filter_map(|mut fact| {
             if let Event::ResultReceived(e) = &mut fact.event {
@@ -97,7 +99,9 @@ impl<F: Adapters> StateOnly<F> {
 
     /// Sends a request with a new API key that has a person's name.
     pub fn request_as(&mut self, person: &str, event: Event) -> EventIndex {
-        let (label, scopes, digest) = (person.into(), vec![Scope::JobsWrite], Digest(self.rng.bytes()));
+        let label = person.into();
+        let scopes = vec![Scope::JobsWrite];
+        let digest = Digest(self.rng.bytes());
         let key = self.request(
             KeyCreated { label, scopes, project: Some(PROJECT), provider: None, expires_at: None, digest }.into(),
         );
@@ -138,7 +142,8 @@ impl<F: Adapters> StateOnly<F> {
 
     pub fn enrol(&mut self, provider: ProviderId, anchor: bool) -> AgentId {
         let public_key = self.rng.bytes();
-        let (token_digest, expires_at) = (Digest::of(&public_key), Timestamp(u64::MAX >> 1));
+        let token_digest = Digest::of(&public_key);
+        let expires_at = Timestamp(u64::MAX >> 1);
         let enrolment = self.request(EnrolmentCreated::single_use(provider, anchor, expires_at, token_digest).into());
         let enrolled = AgentEnrolled { provider, anchor, public_key, enrolment };
         AgentId::from_event(self.accepted(enrolled.into()))
@@ -179,14 +184,17 @@ impl<F: Adapters> StateOnly<F> {
         let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this adapter plans without blobs");
         let first = job.shard_count as u32;
         let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
-        let (last, plan_body) = (plan.last, plan.body);
+        let last = plan.last;
+        let plan_body = plan.body;
         StagePlanned { job: id, stage, try_number, shards, last, plan_body }.into()
     }
 
     fn reduce(&self, job: JobId, version: u32, try_number: u8) -> Event {
         let stages = self.world.jobs.get(job).map_or(0, |job| job.stages.len()) as u16;
         let document = self.results(job, stages - 1).finish().expect("all shards are done");
-        let (digest, bytes, document) = (Digest::of(&document), document.len() as u64, Some(document));
+        let digest = Digest::of(&document);
+        let bytes = document.len() as u64;
+        let document = Some(document);
         JobReduced { job, version, try_number, digest, bytes, document, summary: None }.into()
     }
 
@@ -226,10 +234,12 @@ pub fn received(
     let shards = Runs::ascending(results.iter().map(|(shard, _)| *shard));
     let runs = results.chunk_by(|(_, a), (_, b)| a == b).map(|equal| {
         let bytes = equal[0].1.clone();
-        let (count, digest) = (equal.len() as u32, Digest::of(&bytes));
+        let count = equal.len() as u32;
+        let digest = Digest::of(&bytes);
         ResultRun { count, digest, bytes: bytes.len() as u64, inline: Some(bytes) }
     });
-    let (results, checks) = (runs.collect(), Checks { bits: 0 });
+    let results = runs.collect();
+    let checks = Checks { bits: 0 };
     ResultReceived { job, agent, epoch, attempt, shards, position: 0, results, checks }.into()
 }
 

@@ -54,8 +54,12 @@ pub(crate) async fn run(mut agent: SimAgent) {
 }
 
 async fn run_sessions(agent: SimAgent) {
-    let (id, slots, identity, network) = (agent.id, agent.slots, agent.identity.clone(), agent.network.clone());
-    let (number, is_faulty) = (agent.number, agent.behaviour.repeats_messages());
+    let id = agent.id;
+    let slots = agent.slots;
+    let identity = agent.identity.clone();
+    let network = agent.network.clone();
+    let number = agent.number;
+    let is_faulty = agent.behaviour.repeats_messages();
     let host = SimHost::new(agent, capabilities(slots).resources(slots));
     let mut state =
         AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities(slots));

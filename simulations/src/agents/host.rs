@@ -65,7 +65,8 @@ impl SimHost {
     /// Loses all shards, and returns those that were running.
     pub fn crash(&mut self) -> Vec<LeaseId> {
         let running: Vec<LeaseId> = self.running.keys().copied().collect();
-        (self.queue, self.start_number) = (RunQueue::new(self.capacity), self.start_number + 1);
+        self.queue = RunQueue::new(self.capacity);
+        self.start_number += 1;
         running.iter().for_each(|lease| self.stop(*lease));
         running
     }
@@ -128,16 +129,20 @@ impl SimHost {
                 continue;
             }
             if let Some(result) = program::result(&shard.assign) {
-                let (lease, duration_ms) = (*lease, self.agent.behaviour.claimed_ms(result.duration_ms));
+                let lease = *lease;
+                let duration_ms = self.agent.behaviour.claimed_ms(result.duration_ms);
                 return Some(self.finish(lease, Ok(TaskResult { duration_ms, ..result }.encode())));
             }
             let Assign { kind, payload, blobs, .. } = &shard.assign;
             let Some(access) = blobs.clone() else {
-                let (lease, result) = (*lease, work::compute(kind, payload).ok_or("bad-payload"));
+                let lease = *lease;
+                let result = work::compute(kind, payload).ok_or("bad-payload");
                 return Some(self.finish(lease, result));
             };
             let SimAgent { number, cluster, network, trace, rng, .. } = &mut self.agent;
-            let (cluster, network, trace) = (cluster.clone(), network.clone(), trace.clone());
+            let cluster = cluster.clone();
+            let network = network.clone();
+            let trace = trace.clone();
             let transfers = Transfers { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
             shard.transferring = Some(Box::pin(blob_shard::run(transfers, access, payload.clone())));
         }
@@ -165,14 +170,17 @@ impl SimHost {
 impl Host for SimHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         // The estimate for some shards is too low.
-        let (job, too_little) = (assign.lease.job.0, 1..crate::plan::AGENT_MEMORY_BYTES / 4);
+        let job = assign.lease.job.0;
+        let too_little = 1..crate::plan::AGENT_MEMORY_BYTES / 4;
         if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {
             return Some(AttemptOutcome::Failed {
                 code: forge_event::ShardReportedFailed::OUT_OF_MEMORY.into(),
                 detail: String::new(),
             });
         }
-        let (agent, start_number, lease) = (self.agent.number, self.start_number, assign.lease);
+        let agent = self.agent.number;
+        let start_number = self.start_number;
+        let lease = assign.lease;
         self.observe(&Observation::Computed { agent, start_number, lease });
         self.agent.trace.note(Kind::Computed, agent, lease.job.0, &lease.shard.to_le_bytes());
         if let Err(error) = self.queue.push(assign) {

@@ -15,7 +15,8 @@ pub fn value_of(task: u32) -> [u8; HEADER_BYTES] {
 
 /// Returns the result of an attempt, or `None` if its shard is not a task.
 pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
-    let (terms, lease) = (assign.task.as_ref()?, assign.lease);
+    let terms = assign.task.as_ref()?;
+    let lease = assign.lease;
     let rng_of = |task: u32| SimRng::of(lease.job.0, &format!("task {task}.{}", lease.attempt));
     let outcome = |rng: &mut SimRng, rarity| match rng.below(rarity) {
         0 => Outcome::Exited(1),
@@ -36,8 +37,8 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
     let mut earlier = EarlierCalls::default();
     loop {
         let rng = &mut rng_of(lease.shard + u32::from(earlier.count));
-        let (ms, outcome) =
-            (if rng.chance(8) { rng.between(2_000, 5_000) } else { rng.between(0, SHORT_MS_MAX) }, outcome(rng, 40));
+        let ms = if rng.chance(8) { rng.between(2_000, 5_000) } else { rng.between(0, SHORT_MS_MAX) };
+        let outcome = outcome(rng, 40);
         let all = EarlierCalls {
             count: earlier.count + 1,
             duration_ms: earlier.duration_ms + ms,

@@ -83,7 +83,8 @@ impl Client {
         let mut factored = Vec::new();
         for number in 0..self.jobs {
             tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
-            let (name, matrix) = (format!("c{} job {number}", self.number), self.upload_input(number).await);
+            let name = format!("c{} job {number}", self.number);
+            let matrix = self.upload_input(number).await;
             let mut submitted = self.submit(name.clone(), number, matrix).await;
             factored.extend(matrix);
             if submitted.is_none() && matrix.is_some() {
@@ -121,7 +122,9 @@ impl Client {
     }
 
     fn transfers(&mut self) -> Transfers {
-        let (cluster, network, trace) = (self.cluster.clone(), self.network.clone(), self.trace.clone());
+        let cluster = self.cluster.clone();
+        let network = self.network.clone();
+        let trace = self.trace.clone();
         Transfers { from: Endpoint::Client(self.number), cluster, network, trace, rng: self.rng.fork() }
     }
 
@@ -211,7 +214,8 @@ impl Client {
     /// Sends the request once. Returns `None` if there is no response.
     async fn send_once(&mut self, node: u64, command: Command) -> Option<Result<Committed, CommandError>> {
         self.trace.note(Kind::Command, self.number, node, &[]);
-        let (here, there) = (Endpoint::Client(self.number), Endpoint::Node(node));
+        let here = Endpoint::Client(self.number);
+        let there = Endpoint::Node(node);
         if !self.network.send_once(here, there).await {
             tokio::time::sleep(self.rng.ms(50, 500)).await;
             return None;
@@ -229,13 +233,15 @@ impl Client {
     /// Repeats an acknowledged request, which must get the same response.
     async fn resend(&mut self, acked: &[AckedRequest]) {
         let Some(one) = pick(&mut self.rng, acked) else { return };
-        let (name, event) = (one.name.clone(), one.event.clone());
+        let name = one.name.clone();
+        let event = one.event.clone();
         self.send(&name, &event).await;
     }
 
     async fn cancel(&mut self, acked: &[AckedRequest]) {
         let Some(one) = pick(&mut self.rng, acked) else { return };
-        let (job, name) = (JobId::from_event(one.index), format!("cancel {}", one.name));
+        let job = JobId::from_event(one.index);
+        let name = format!("cancel {}", one.name);
         self.send(&name, &JobCancelRequested { job, reason: None }.into()).await;
     }
 

@@ -54,8 +54,9 @@ impl Client {
                 json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cores", "values": ["1", "2"]}], "cpus_from": "cores", "checkpoint": ["state"]}),
             ),
         };
-        (spec["seed"], spec["retries"], spec["time_limit"]) =
-            (number.into(), (*rng.pick(&[0, 1, 3, 3])).into(), (*rng.pick(&["6s", "1h"])).into());
+        spec["seed"] = number.into();
+        spec["retries"] = (*rng.pick(&[0, 1, 3, 3])).into();
+        spec["time_limit"] = (*rng.pick(&["6s", "1h"])).into();
         if number % 4 == 3 {
             spec["secrets"] = json!(["TOKEN"]);
         }

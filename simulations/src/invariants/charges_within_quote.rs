@@ -77,7 +77,8 @@ impl ChargesWithinQuote {
             }
             _ => {}
         }
-        let (paid, total) = (self.payments.paid_by_job.get(&job).copied().unwrap_or(0), quote.total);
+        let paid = self.payments.paid_by_job.get(&job).copied().unwrap_or(0);
+        let total = quote.total;
         ensure(paid <= total as i128, || format!("after event {index}, {job} has paid {paid}, but was quoted {total}"))
     }
 }

@@ -95,10 +95,8 @@ impl CreditsPaidOnce {
     }
 
     fn check_ledger(&self, id: JobId, world: &World) -> Result<(), String> {
-        let (due, held) = (
-            self.payments.paid_by_job.get(&id).map_or(0, |paid| paid.unsigned_abs()),
-            self.reserved.get(&id).copied().unwrap_or(0),
-        );
+        let due = self.payments.paid_by_job.get(&id).map_or(0, |paid| paid.unsigned_abs());
+        let held = self.reserved.get(&id).copied().unwrap_or(0);
         // The job may have retired in this very batch. `projection_matches_log` then checks its charge.
         let Some(job) = world.jobs.get(id) else { return Ok(()) };
         ensure(job.hold.is_some(), || format!("payment for {id}, which has no hold"))?;

@@ -17,7 +17,8 @@ impl Invariant for EarningsWithinPayments {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
-        let (payments, mut outcome) = (&mut self.0, Ok(()));
+        let payments = &mut self.0;
+        let mut outcome = Ok(());
         for (index, event) in batch.batch.events() {
             payments.apply(index, event);
             for (project, earned) in &payments.earned {

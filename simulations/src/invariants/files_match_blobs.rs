@@ -24,7 +24,8 @@ impl Invariant for FilesMatchBlobs {
                     })?;
                 }
                 for (node, files) in (1..).zip(*files).filter(|_| *is_swept) {
-                    let (extra, missing) = (files.difference(recorded).count(), recorded.difference(files).count());
+                    let extra = files.difference(recorded).count();
+                    let missing = recorded.difference(files).count();
                     ensure(extra + missing == 0, || {
                         format!("n{node} has kept {extra} deleted blobs, and lacks {missing} recorded ones")
                     })?;

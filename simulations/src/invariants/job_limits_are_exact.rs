@@ -21,7 +21,8 @@ impl Invariant for JobLimitsAreExact {
         self.0.apply(&batch.batch);
         for (event, id) in batch.batch.events().filter_map(|(_, event)| Some((event, event.job()?))) {
             let Some(limits) = self.0.jobs.get(&id).map(|job| &job.submitted.limits) else { continue };
-            let (charged, max) = (self.0.charged(id), limits.max_credits().map_or(u128::MAX, |max| max.0));
+            let charged = self.0.charged(id);
+            let max = limits.max_credits().map_or(u128::MAX, |max| max.0);
             let is_out = matches!(event, Event::JobFailed(e) if matches!(*e.failure, Failure::Credits { .. }));
             ensure(charged <= max && (!is_out || max - charged < UNSPENT_MAX), || {
                 format!("{id} has paid {charged} of {max} at {event:?}")

@@ -19,10 +19,9 @@ impl Invariant for NoSuccessLost {
                 // `one_outcome_per_task` reports any error.
                 let _ = self.0.apply(&batch.batch);
                 self.0.jobs.iter().try_for_each(|(id, tasks)| {
-                    let (found, expected) = (
-                        world.jobs.get(*id).filter(|job| job.shard_count > 0).map(|job| job.succeeded_task_count),
-                        tasks.with(End::Succeeded).count() as u64,
-                    );
+                    let found =
+                        world.jobs.get(*id).filter(|job| job.shard_count > 0).map(|job| job.succeeded_task_count);
+                    let expected = tasks.with(End::Succeeded).count() as u64;
                     ensure(found.is_none_or(|found| found == expected), || {
                         format!("{id} has {found:?} tasks that succeeded; expected {expected}")
                     })

@@ -36,7 +36,8 @@ impl Invariant for OnlyChangedTasksRun {
                     self.reused.entry(e.job).or_default().1.extend(e.tasks.iter().map(|one| (one.task, one.from.shard)))
                 }
                 Event::StagePlanned(e) if let Some((earlier, found)) = self.reused.get(&e.job) => {
-                    let (new, old) = (&self.specs[&e.job], &self.specs[earlier]);
+                    let new = &self.specs[&e.job];
+                    let old = &self.specs[earlier];
                     // The client adds at most one value, at the start of a grid whose other axis has two.
                     let shift = if new["each"] == old["each"] { 0 } else { 2 };
                     let unchanged =

@@ -25,8 +25,8 @@ impl Invariant for OnlyUnstartedTasksMove {
                 Event::LeaseRevoked(e) if e.reason == RevokeReason::Moved => {
                     for shard in e.shards.iter() {
                         let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                        let (phase, count) =
-                            (self.phases.remove(&lease), self.move_counts.entry((e.job, shard)).or_default());
+                        let phase = self.phases.remove(&lease);
+                        let count = self.move_counts.entry((e.job, shard)).or_default();
                         *count += 1;
                         ensure(phase == Some(Phase::Fetching) && *count <= 2, || {
                             format!("move {count} of {lease} was in phase {phase:?}")

@@ -59,7 +59,8 @@ impl Invariant for PayWithinCoreTime {
         }
         let holders: BTreeSet<_> =
             self.jobs.iter().flat_map(|job| world.scheduler.leases().of_job(*job)).map(|(agent, _)| agent).collect();
-        (self.busy, self.at) = (holders.into_iter().map(owner).collect(), at);
+        self.busy = holders.into_iter().map(owner).collect();
+        self.at = at;
         self.unpaid_core_ms.iter().try_for_each(|(provider, ms)| {
             ensure(*ms >= 0, || format!("{provider} has been paid for {} ms that its cores did not have", -ms))
         })

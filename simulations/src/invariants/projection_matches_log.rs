@@ -60,7 +60,8 @@ impl ProjectionMatchesLog {
             let classes = reader.classes(None)?;
             let ids = merge(reader.ids(&classes, 0..u64::MAX, false)?, false).collect::<io::Result<Vec<JobId>>>()?;
             let totals = reader.totals(world, classes, 0..u64::MAX)?;
-            let (count, charged) = (totals.values().map(|t| t.count).sum(), totals.values().map(|t| t.charged.0).sum());
+            let count = totals.values().map(|t| t.count).sum();
+            let charged = totals.values().map(|t| t.charged.0).sum();
             Ok((ids, count, charged))
         });
         let found: (Vec<JobId>, u64, u128) = found.map_err(|error| error.to_string())?;

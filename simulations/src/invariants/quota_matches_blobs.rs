@@ -25,13 +25,15 @@ impl Invariant for QuotaMatchesBlobs {
                 self.count_max = e.quota.blob_count;
             }
         }
-        let (held, blobs) = (self.holds.sizes(), world.tenants.blobs());
+        let held = self.holds.sizes();
+        let blobs = world.tenants.blobs();
         let known: BTreeMap<Digest, u64> = blobs.from(Digest::default()).collect();
         let odd = || held.keys().chain(known.keys()).find(|digest| held.get(digest) != known.get(digest));
         ensure(held == known, || {
             format!("{} blobs are held, but the state has {}; see {:?}", held.len(), known.len(), odd())
         })?;
-        let (usage, expected) = (blobs.usage(PROJECT), (held.len() as u64, held.values().sum::<u64>()));
+        let usage = blobs.usage(PROJECT);
+        let expected = (held.len() as u64, held.values().sum::<u64>());
         ensure((usage.count, usage.bytes) == expected, || {
             format!("the project is charged for {usage:?}, but has {} blobs of {} bytes", expected.0, expected.1)
         })?;

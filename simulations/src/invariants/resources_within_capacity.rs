@@ -69,7 +69,8 @@ impl ResourcesWithinCapacity {
                 self.declared.insert(e.agent, Amount { cores: e.slots.into(), memory_bytes: e.capabilities.mem_bytes });
             }
             Event::ShardAssigned(e) => {
-                let ((needs, is_long), declared) = (self.jobs[&e.job], self.declared[&e.agent]);
+                let (needs, is_long) = self.jobs[&e.job];
+                let declared = self.declared[&e.agent];
                 if is_long || !needs.fits(declared.cores, declared) {
                     let leases = e.shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt });
                     self.reserving.entry(e.agent).or_default().extend(leases);

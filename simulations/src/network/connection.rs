@@ -93,7 +93,8 @@ impl Connection {
         let streams = Streams { next: first_stream, open: BTreeMap::new(), incoming: Some(incoming), end: None };
         let streams = Arc::new(Mutex::new(streams));
         tokio::spawn(receive(out.clone(), back.clone(), streams.clone()));
-        let (accepted, repeats) = (tokio::sync::Mutex::new(accepted), repeats.map(|rng| Arc::new(Mutex::new(rng))));
+        let accepted = tokio::sync::Mutex::new(accepted);
+        let repeats = repeats.map(|rng| Arc::new(Mutex::new(rng)));
         Connection(Arc::new(Shared { agent, out, back, streams, accepted, repeats }))
     }
 
@@ -103,7 +104,8 @@ impl Connection {
     }
 
     fn stream(&self, stream: u64, chunks: Chunks) -> (Sender, Receiver) {
-        let (out, repeats) = (self.0.out.clone(), self.0.repeats.clone());
+        let out = self.0.out.clone();
+        let repeats = self.0.repeats.clone();
         let sender = Sender { stream, out, repeats, ended: false };
         (sender, Receiver { chunks, streams: self.0.streams.clone() })
     }

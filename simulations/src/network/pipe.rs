@@ -63,7 +63,9 @@ impl Pipe {
         is_numbered: bool,
         votes: VoteMessages,
     ) -> Pipe {
-        let (state, arrived, room) = (Mutex::default(), Notify::new(), Notify::new());
+        let state = Mutex::default();
+        let arrived = Notify::new();
+        let room = Notify::new();
         Pipe { network, number, from, to, is_numbered, votes, state, arrived, room }
     }
 

@@ -63,9 +63,12 @@ fn is_numbered(kind: LinkKind) -> bool {
 
 impl Transport for NodeTransport {
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
-        let (network, from, start_number) = (self.network.clone(), self.node, self.start_number);
+        let network = self.network.clone();
+        let from = self.node;
+        let start_number = self.start_number;
         Box::pin(async move {
-            let (here, there) = (Endpoint::Node(from), Endpoint::Node(to.0));
+            let here = Endpoint::Node(from);
+            let there = Endpoint::Node(to.0);
             network.handshake(here, there).await?;
             let alive =
                 |inner: &super::Inner| inner.listeners.get(&from).is_some_and(|d| d.start_number == start_number);
@@ -130,10 +133,11 @@ impl Network {
     /// # Errors
     /// Fails if the node is unreachable or its accept queue is full.
     pub async fn dial(&self, agent: u64, node: u64, repeats: Option<SimRng>) -> io::Result<Connection> {
-        let (here, there) = (Endpoint::Agent(agent), Endpoint::Node(node));
+        let here = Endpoint::Agent(agent);
+        let there = Endpoint::Node(node);
         self.handshake(here, there).await?;
-        let (out, back) =
-            (self.pipe(here, there, false, VoteMessages::None), self.pipe(there, here, false, VoteMessages::None));
+        let out = self.pipe(here, there, false, VoteMessages::None);
+        let back = self.pipe(there, here, false, VoteMessages::None);
         let theirs = Connection::new(agent, (back.clone(), out.clone()), 1, None);
         let ours = Connection::new(agent, (out, back), 0, repeats);
         let inner = lock(&self.0);

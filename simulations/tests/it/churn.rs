@@ -21,7 +21,9 @@ fn write_downtime_is_short_under_membership_churn() {
         assert_eq!(run.unsettled, None, "the cluster did not reach its final state: {run:#?}");
         assert!(run.writes > 100, "there were too few writes to measure pauses: {run:#?}");
     }
-    let (median, p95, longest) = (&runs[runs.len() / 2], &runs[runs.len() * 95 / 100], &runs[runs.len() - 1]);
+    let median = &runs[runs.len() / 2];
+    let p95 = &runs[runs.len() * 95 / 100];
+    let longest = &runs[runs.len() - 1];
     println!(
         "{run_count} runs: writes stopped for {} ms (median), {} ms (p95), {} ms (max)",
         median.stopped_ms, p95.stopped_ms, longest.stopped_ms

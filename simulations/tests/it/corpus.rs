@@ -33,7 +33,8 @@ fn every_invariant_holds_under_every_fault() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let (first, again) = (run(&[101, 102]), run(&[101]));
+    let first = run(&[101, 102]);
+    let again = run(&[101]);
     for (first, again) in first.iter().zip(&again) {
         assert_eq!((&first.trace, first.steps), (&again.trace, again.steps), "seed {}", first.seed);
     }

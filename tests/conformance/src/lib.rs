@@ -289,7 +289,8 @@ impl TestJob<'_> {
         let mut extended = result.clone();
         extended.push(0);
         assert_ne!(bits(&extended), 0, "a result with a trailing byte must be rejected");
-        let (mut flipped_count, mut flagged) = (0u32, 0u32);
+        let mut flipped_count = 0u32;
+        let mut flagged = 0u32;
         // An odd step covers every bit position within a byte.
         for bit in (0..result.len().min(256) * 8).step_by(7) {
             let mut flipped = result.clone();
@@ -330,7 +331,8 @@ impl TestJob<'_> {
             assert_eq!(copy.encode(), accumulator.encode(), "a clone must equal the original");
             accumulators.push(accumulator);
         }
-        let (first, document) = (accumulators[0].encode(), accumulators[0].finish());
+        let first = accumulators[0].encode();
+        let document = accumulators[0].finish();
         let same = accumulators.iter().all(|other| other.encode() == first && other.finish() == document);
         assert!(same, "the fold order must not affect the accumulator");
         self.fold_many_matches_fold(spec, plan, results);

@@ -17,7 +17,8 @@ pub fn agent_message(input: &Input<'_>) -> bool {
 
 fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(stream: &[u8]) -> bool {
     let decode = |bytes: &[u8]| frame::decode::<T>(bytes).map(|found| found.map(|(message, _)| message)).transpose();
-    let (whole, mut assembler) = (decode(stream), Assembler::new());
+    let whole = decode(stream);
+    let mut assembler = Assembler::new();
     let assembled = stream.chunks(stream.len() / 3 + 1).find_map(|chunk| {
         assembler.push(chunk);
         assembler.next().transpose()

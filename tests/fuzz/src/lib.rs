@@ -39,7 +39,8 @@ impl Target {
     /// # Panics
     /// If a parser panics, violates a property, or uses more memory than it has reserved.
     pub fn run(&self, bytes: &[u8]) -> bool {
-        let (input, mut is_accepted) = (Input::new(bytes), false);
+        let input = Input::new(bytes);
+        let mut is_accepted = false;
         let peak = allocation_counter::measure(|| is_accepted = (self.check)(&input)).bytes_max;
         let reserved = input.reserved_bytes();
         assert!(peak <= reserved + UNRESERVED_BYTES_MAX, "used {peak} bytes, but reserved {reserved}");

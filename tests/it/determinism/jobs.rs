@@ -29,7 +29,8 @@ pub fn sharded(mut body: Value, shard_cells: Value) -> Value {
 
 /// Returns a `cat_model` job for a storm and `members` perturbed copies of it.
 pub async fn storms(client: &Client, members: u64) -> Value {
-    let (tracks, exposure) = (upload(client, STORM.to_vec()).await, upload(client, TOWNS.to_vec()).await);
+    let tracks = upload(client, STORM.to_vec()).await;
+    let exposure = upload(client, TOWNS.to_vec()).await;
     json!({"kind": "cat_model", "spec": {"tracks": tracks, "tracks_format": "csv", "exposure": exposure,
         "members": members, "include_original": true, "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3,
         "max_ddirection": 0.00873, "autocorr_dspeed": 0.85, "autocorr_ddirection": 0.5}, "dt_h": 1, "wind": "H08",

@@ -98,7 +98,8 @@ async fn shard_limits_uploads_in_total_on_all_nodes() {
 async fn agent_cannot_probe_for_existing_blobs() {
     let mut cluster = LocalCluster::start().await;
     let leased = lease(&mut cluster).await;
-    let (node, existing) = (cluster.client(), [7; TILE_BYTES]);
+    let node = cluster.client();
+    let existing = [7; TILE_BYTES];
     put_blob(&node, &Digest::of(&existing).to_string(), existing.to_vec()).await;
     node.with_key("").send(Method::HEAD, &upload_path(&leased.access, &existing), &[], None).await.is(403);
     upload(&node, &leased.access, &existing).await.is(201);
@@ -110,7 +111,8 @@ async fn agent_cannot_probe_for_existing_blobs() {
 async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
     let mut cluster = LocalCluster::start().await;
     let leased = lease(&mut cluster).await;
-    let (node, output) = (cluster.client().with_key(""), Vec::from_iter(0..TILE_BYTES as u8));
+    let node = cluster.client().with_key("");
+    let output = Vec::from_iter(0..TILE_BYTES as u8);
     let path = upload_path(&leased.access, &output);
     let put = async |headers: &[(&str, &str)], range: std::ops::Range<usize>| {
         node.try_send(Method::PUT, &path, headers, Some(output[range].to_vec())).await.expect("a response")

@@ -38,13 +38,16 @@ async fn every_route_rejects_missing_and_invalid_keys() {
     misspelt.push(if last == 'a' { 'b' } else { 'a' });
     let revoked =
         cluster.client().post("/v1/keys", json!({"project": "p4", "label": "r", "scopes": ["jobs:read"]})).await;
-    let (id, revoked) = (revoked.text("id"), revoked.text("key"));
+    let id = revoked.text("id");
+    let revoked = revoked.text("key");
     cluster.client().delete(&format!("/v1/keys/{id}")).await.is(200);
     let admin = cluster.client();
     for (method, path, _) in protected_routes(&cluster).await {
         let keys = ["", "fk_nonsense", &misspelt, &revoked];
         let responses = keys.map(|key| {
-            let (client, method, path) = (admin.with_key(key), method.clone(), &path);
+            let client = admin.with_key(key);
+            let method = method.clone();
+            let path = &path;
             async move { client.send(method.clone(), path, &[], body(&method)).await }
         });
         for (key, response) in keys.iter().zip(futures::future::join_all(responses).await) {
@@ -129,7 +132,8 @@ async fn cluster_metrics_require_an_authorized_key() {
         let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next().map(str::to_owned));
         names.collect::<BTreeSet<String>>()
     };
-    let (open, all) = (names("").await, names(&auditor).await);
+    let open = names("").await;
+    let all = names(&auditor).await;
     assert_eq!(all, names(&cluster.admin_key).await);
     assert!(open.is_subset(&all));
     let node_prefixes = ["process", "http", "forge_raft", "forge_log", "forge_disk", "forge_kv", "forge_blobs"];
@@ -225,7 +229,8 @@ async fn revoking_a_key_closes_its_streams() {
 #[tokio::test]
 async fn deleting_a_project_closes_the_streams_of_its_keys() {
     let cluster = LocalCluster::start().await;
-    let (admin, project) = (cluster.client(), cluster.project("doomed").await);
+    let admin = cluster.client();
+    let project = cluster.project("doomed").await;
     let auditor = admin.with_key(&cluster.key(&project, &["audit:read"]).await);
     let mut stream = EventStream::open(&auditor, "/v1/events", None).await;
     admin.delete(&format!("/v1/projects/{project}")).await.is(204);

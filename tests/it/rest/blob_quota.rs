@@ -28,7 +28,8 @@ fn bytes_on_disk(cluster: &LocalCluster) -> u64 {
 #[tokio::test]
 async fn interrupted_uploads_never_add_up_to_more_than_the_quota() {
     let mut cluster = LocalCluster::start().await;
-    let (client, node) = (cluster.client(), cluster.running_nodes().remove(0));
+    let client = cluster.client();
+    let node = cluster.running_nodes().remove(0);
     set_quota(&client, 250_000).await;
     for byte in 0..4 {
         client.put_partially(&path_of(&[byte]), vec![byte; 100_000]).await;
@@ -53,7 +54,8 @@ async fn concurrent_uploads_share_the_quota() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     set_quota(&client, 250_000).await;
-    let (first, second) = (Bytes::from(vec![1; 200_000]), vec![2; 200_000]);
+    let first = Bytes::from(vec![1; 200_000]);
+    let second = vec![2; 200_000];
     let (finish, finished) = tokio::sync::oneshot::channel::<()>();
     let sending = client.put_with_pause(&path_of(&first), first.slice(..100_000), finished, first.slice(100_000..));
     until("the first half arrives", async || (bytes_on_disk(&cluster) == 100_000).then_some(())).await;
@@ -69,7 +71,8 @@ async fn concurrent_uploads_share_the_quota() {
 /// Uploads a column of ones, and returns the job that multiplies it by its transpose and the size of the upload.
 async fn outer_product(client: &Client) -> (serde_json::Value, usize) {
     let column = npy_matrix(100, 1, |_, _| 1.0);
-    let (digest, bytes) = (Digest::of(&column).to_string(), column.len());
+    let digest = Digest::of(&column).to_string();
+    let bytes = column.len();
     put_blob(client, &digest, column).await;
     (json!({"kind": "blas", "spec": {"op": "syrk", "A": digest}}), bytes)
 }
@@ -98,7 +101,8 @@ async fn adapters_need_no_quota_for_a_blob_that_the_project_has() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
-    let ((job, input_bytes), output) = (outer_product(&client).await, npy_matrix(100, 100, |_, _| 1.0));
+    let (job, input_bytes) = outer_product(&client).await;
+    let output = npy_matrix(100, 100, |_, _| 1.0);
     set_quota(&client, input_bytes + TILE_BYTES + output.len()).await;
     put_blob(&client, &Digest::of(&output).to_string(), output).await;
     Job::submit(&client, job).await.result(&client).await;
@@ -108,7 +112,8 @@ async fn adapters_need_no_quota_for_a_blob_that_the_project_has() {
 async fn shard_whose_output_exceeds_the_quota_fails_its_job() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let (client, input) = (cluster.client(), npy_matrix(200, 200, |row, column| (row + 2 * column) as f64));
+    let client = cluster.client();
+    let input = npy_matrix(200, 200, |row, column| (row + 2 * column) as f64);
     set_quota(&client, input.len() + 1000).await;
     let matrix = Digest::of(&input).to_string();
     put_blob(&client, &matrix, input).await;

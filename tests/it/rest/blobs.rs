@@ -332,7 +332,8 @@ async fn resume_upload(client: &Client, path: &str, blob: &Bytes) {
 async fn large_blob_transfers_survive_node_failures() {
     let size = if is_full() { 1 << 30 } else { 24 << 20 };
     let mut cluster = LocalCluster::start_three().await;
-    let (leader, receiver) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let receiver = cluster.follower().await;
     let blob = Bytes::from(bytes(size, 11));
     let path = format!("/v1/blobs/{}", Digest::of(&blob));
     // Upload through a follower. The leader is killed when half of the blob has arrived.
@@ -347,7 +348,8 @@ async fn large_blob_transfers_survive_node_failures() {
     let client = cluster.client_of(&leader);
     let digest = path.rsplit_once(':').map_or("", |(_, hex)| hex).to_owned();
     let blobs = format!("{}/blobs", cluster.data_dir(&leader));
-    let (part, whole) = (format!("{blobs}/incoming/peers-{digest}.part"), format!("{blobs}/{}/{digest}", &digest[..2]));
+    let part = format!("{blobs}/incoming/peers-{digest}.part");
+    let whole = format!("{blobs}/{}/{digest}", &digest[..2]);
     let download = async {
         let mut got = Vec::with_capacity(size);
         until("the download completes", async || {
@@ -375,8 +377,10 @@ async fn gemm_job_reads_and_writes_blobs() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
-    let (a, b) = (|i: usize, j: usize| (i * 3 + j) as f64, |i: usize, j: usize| (i as f64) - (j as f64) * 2.0);
-    let (left, right) = (upload(&client, &npy_matrix(37, 21, a)).await, upload(&client, &npy_matrix(21, 29, b)).await);
+    let a = |i: usize, j: usize| (i * 3 + j) as f64;
+    let b = |i: usize, j: usize| (i as f64) - (j as f64) * 2.0;
+    let left = upload(&client, &npy_matrix(37, 21, a)).await;
+    let right = upload(&client, &npy_matrix(21, 29, b)).await;
     let product = |i: usize, j: usize| (0..21).map(|k| a(i, k) * b(k, j)).sum::<f64>();
     let expected = npy_matrix(37, 29, product);
     let mut documents = Vec::new();

@@ -25,10 +25,12 @@ async fn blobs_are_stored_in_s3() {
     let Some(mut store) = S3Server::start().await else { return };
     let mut cluster = LocalCluster::start_with(store.settings(), store.environment()).await;
     let second = cluster.add_node().await;
-    let (one, two) = (cluster.client_of("n1"), cluster.client_of(&second));
+    let one = cluster.client_of("n1");
+    let two = cluster.client_of(&second);
 
     // One blob needs a multipart upload, the other does not.
-    let (long, short) = (bytes(20_000_003, 1), bytes(5000, 2));
+    let long = bytes(20_000_003, 1);
+    let short = bytes(5000, 2);
     blobs_are_shared_between_nodes(&cluster, &store, &second, [&long, &short]).await;
     uploads_resume_and_corrupt_bytes_are_discarded(&store, &two).await;
     signed_urls_redirect_to_the_store(&store, &one, &short).await;
@@ -65,7 +67,8 @@ async fn blobs_are_stored_in_s3() {
 }
 
 async fn blobs_are_shared_between_nodes(cluster: &LocalCluster, store: &S3Server, second: &str, blobs: [&[u8]; 2]) {
-    let (one, two) = (cluster.client_of("n1"), cluster.client_of(second));
+    let one = cluster.client_of("n1");
+    let two = cluster.client_of(second);
     for blob in blobs {
         let path = path_of(blob);
         try_put(&one, blob).await.is(201);
@@ -135,7 +138,8 @@ async fn signed_urls_redirect_to_the_store(store: &S3Server, client: &Client, bl
     assert_eq!(put.status(), 403, "the URL must be read-only");
     let other = bytes(6000, 5);
     try_put(client, &other).await.is(201);
-    let (hex, other) = (Digest::of(blob).hex(), Digest::of(&other).hex());
+    let hex = Digest::of(blob).hex();
+    let other = Digest::of(&other).hex();
     let key = format!("{}/{hex}", &hex[..2]);
     assert!(url.contains(&key), "{url}");
     let signature =
@@ -166,10 +170,8 @@ async fn agents_read_from_the_store(cluster: &mut LocalCluster, store: &S3Server
     let client = cluster.client();
     cluster.start_agents(1, 2).await;
     let size = 96;
-    let (left, right) = (
-        |i: usize, j: usize| ((i * 31 + j * 17) % 101) as f64 - 50.0,
-        |i: usize, j: usize| ((i * 7 + j * 3) % 89) as f64,
-    );
+    let left = |i: usize, j: usize| ((i * 31 + j * 17) % 101) as f64 - 50.0;
+    let right = |i: usize, j: usize| ((i * 7 + j * 3) % 89) as f64;
     let mut names = Vec::new();
     for matrix in [npy_matrix(size, size, left), npy_matrix(size, size, right)] {
         names.push(Digest::of(&matrix).to_string());

@@ -53,7 +53,8 @@ async fn project_decides_which_providers_run_its_commands() {
 #[tokio::test]
 async fn plan_of_a_command_states_its_rate_and_no_maximum_but_the_clients() {
     let cluster = LocalCluster::start().await;
-    let (client, mut request) = (cluster.client(), command());
+    let client = cluster.client();
+    let mut request = command();
     let plan = client.post("/v1/plans", request.clone()).await.is(200).json();
     let metered = json!({"per_second": "0.020000", "per_attempt_max": "2.200000"});
     assert_eq!(plan["credits"], json!({"low": "0.000000", "high": null, "metered": metered}));

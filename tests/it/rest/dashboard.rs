@@ -25,7 +25,8 @@ pub struct Page {
 
 impl Browser {
     pub async fn log_in(client: &Client) -> Browser {
-        let (url, form) = (format!("{}/login", client.url), format!("key={}&next=jobs", client.key));
+        let url = format!("{}/login", client.url);
+        let form = format!("key={}&next=jobs", client.key);
         let response = client.send_as_browser(Method::POST, &url, &[("sec-fetch-site", "same-origin")], &form).await;
         assert_eq!(
             (response.status().as_u16(), &response.headers()["location"]),
@@ -52,7 +53,8 @@ impl Browser {
         let policy = response.headers().get("content-security-policy").and_then(|value| value.to_str().ok());
         assert!(policy.is_some_and(|policy| policy.starts_with("default-src 'none'")), "{path}: {policy:?}");
         let location = response.headers().get("location").and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let (status, location) = (response.status().as_u16(), location.to_owned());
+        let status = response.status().as_u16();
+        let location = location.to_owned();
         let bytes = response.bytes().await.expect("response body");
         Page { status, text: String::from_utf8_lossy(&bytes).into_owned(), location }
     }
@@ -84,7 +86,8 @@ async fn all_links_are_local_and_resolve() {
     job.finished(&client).await;
     Job::submit(&client, null_job(50, 20_000)).await;
     let browser = Browser::log_in(&client).await;
-    let (mut known, mut open) = (BTreeSet::new(), VecDeque::from(["/".to_owned()]));
+    let mut known = BTreeSet::new();
+    let mut open = VecDeque::from(["/".to_owned()]);
     while let Some(path) = open.pop_front().filter(|_| known.len() < PAGES_MAX) {
         let page = browser.get(&path).await;
         assert_eq!(page.status, 200, "{path}: {}", page.text);
@@ -261,9 +264,11 @@ async fn cross_site_forms_are_rejected() {
 async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let (client, file) = (cluster.client(), include_bytes!("../../oracles/data/netcdf/packed.nc"));
+    let client = cluster.client();
+    let file = include_bytes!("../../oracles/data/netcdf/packed.nc");
     let member = Digest::of(file).to_string();
-    let (path, named) = (format!("/v1/blobs/{member}"), [("content-disposition", "attachment; filename=sst.nc")]);
+    let path = format!("/v1/blobs/{member}");
+    let named = [("content-disposition", "attachment; filename=sst.nc")];
     client.try_send(Method::PUT, &path, &named, Some(file.to_vec())).await.expect("a response").is(201);
     let spec = json!({"members": [member], "layout": "netcdf", "var": "t", "weights": "none", "modes": 2, "mask": "fill",
         "outputs": ["eofs", "pcs"]});
@@ -283,7 +288,8 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
 async fn logging_out_ends_that_session_only() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let (browser, other) = (Browser::log_in(&client).await, Browser::log_in(&client).await);
+    let browser = Browser::log_in(&client).await;
+    let other = Browser::log_in(&client).await;
     assert_eq!(browser.get("/jobs").await.status, 200);
     browser.send(Method::POST, "/logout", &[("sec-fetch-site", "same-origin")], "").await;
     // It still sends the cookie, as someone with a copy would.

@@ -22,7 +22,8 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     let body = json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}});
     let job = Job::submit(&client, body).await;
     job.finished(&client).await;
-    let (browser, path) = (Browser::log_in(&client).await, format!("/jobs/{}", job.id));
+    let browser = Browser::log_in(&client).await;
+    let path = format!("/jobs/{}", job.id);
 
     let page = browser.get(&format!("{path}?sort=fields.loss")).await.text;
     assert_eq!(rows(&page), ["2", "0", "1"], "{page}");

@@ -37,13 +37,15 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     let metrics = String::from_utf8_lossy(&client.get("/metrics").await.is(200).bytes).into_owned();
     let blob_bytes = metrics.lines().find_map(|line| line.strip_prefix("forge_blob_bytes ")?.parse::<f64>().ok());
     assert_eq!(blob_bytes, Some(matrix.len() as f64));
-    let (input_path, first) = (format!("/v1/blobs/{input}"), client.post_once("/v1/jobs", "a", square(&input)).await);
+    let input_path = format!("/v1/blobs/{input}");
+    let first = client.post_once("/v1/jobs", "a", square(&input)).await;
     let first = Job { id: first.is(201).text("id") };
     let first_path = format!("/v1/jobs/{}", first.id);
     for path in [&input_path, &first_path] {
         assert_eq!(client.delete(path).await.is(409).problem(), "invalid-transition", "{path}");
     }
-    let (second, cancelled) = (Job::submit(&client, square(&input)).await, Job::submit(&client, square(&input)).await);
+    let second = Job::submit(&client, square(&input)).await;
+    let cancelled = Job::submit(&client, square(&input)).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
     cluster.start_agents(1, 2).await;
     let result = first.result(&client).await;
@@ -120,7 +122,8 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
         projects.push((id, client));
     }
     let [(brief, client), (doomed, doomed_client)] = &projects[..] else { panic!("two projects") };
-    let (path, period) = (format!("/v1/projects/{brief}/retention"), Some(json!({"period": "1s"})));
+    let path = format!("/v1/projects/{brief}/retention");
+    let period = Some(json!({"period": "1s"}));
     doomed_client.send(Method::PUT, &path, &[], period.clone()).await.is(404);
     admin
         .with_key(&cluster.key(brief, &["jobs:write"]).await)
@@ -152,10 +155,12 @@ async fn deleted_blob_leaves_every_disk_unless_it_is_uploaded_again() {
         return;
     }
     let mut cluster = LocalCluster::start_three().await;
-    let (client, absent) = (cluster.client_of(&cluster.leader().await), cluster.follower().await);
+    let client = cluster.client_of(&cluster.leader().await);
+    let absent = cluster.follower().await;
     // Both are large enough to have block hashes.
     let blob = |byte: u8| vec![byte; 5 << 20];
-    let (gone, back) = (upload(&client, blob(1)).await, upload(&client, blob(2)).await);
+    let gone = upload(&client, blob(1)).await;
+    let back = upload(&client, blob(2)).await;
     let dirs: Vec<String> = cluster.running_nodes().iter().map(|node| cluster.data_dir(node).to_owned()).collect();
     let file_count = |digest: &str| {
         let hex = digest.trim_start_matches("blake3:");

@@ -24,7 +24,8 @@ async fn labels(client: &Client, digest: &str) -> [String; 2] {
 #[tokio::test]
 async fn blob_has_the_name_and_media_type_of_its_latest_upload() {
     let cluster = LocalCluster::start().await;
-    let (client, blob) = (cluster.client(), b"lat,lon\n".repeat(1000));
+    let client = cluster.client();
+    let blob = b"lat,lon\n".repeat(1000);
     let digest = upload(&client, &blob, &[]).await;
     assert_eq!(labels(&client, &digest).await, ["attachment", "application/octet-stream"]);
     let hostile = ("content-disposition", "attachment; filename*=UTF-8''..%2F..%2Fst%C3%A4dte%0D%0A.csv");
@@ -44,7 +45,8 @@ async fn blob_has_the_name_and_media_type_of_its_latest_upload() {
 async fn job_shows_its_input_names_and_names_its_outputs() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let (client, matrix) = (cluster.client(), npy_matrix(4, 4, |i, j| (i * j) as f64));
+    let client = cluster.client();
+    let matrix = npy_matrix(4, 4, |i, j| (i * j) as f64);
     let mut runs = Vec::new();
     for name in ["monday.npy", "tuesday.npy"] {
         let digest =

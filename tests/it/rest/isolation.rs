@@ -70,7 +70,8 @@ async fn foreign_objects_and_missing_ones_look_the_same_on_every_route() {
         );
         if *method == Method::GET {
             let past = async |path: &str| outsider.get(&format!("{path}?at={index}")).await;
-            let (seen, unseen) = (past(foreign_path).await, past(missing_path).await);
+            let seen = past(foreign_path).await;
+            let unseen = past(missing_path).await;
             assert_eq!(
                 normalized(&seen, &at(foreign_path)),
                 normalized(&unseen, &at(missing_path)),

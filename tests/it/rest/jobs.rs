@@ -54,7 +54,8 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
     limited["limits"] = json!({"max_credits": "5"});
     assert_eq!(client.post("/v1/plans", limited).await.is(200).json()["credits"]["high"], "5.000000");
     let job = Job::submit(&client, body).await;
-    let (mut highest, mut seen) = (0, Vec::new());
+    let mut highest = 0;
+    let mut seen = Vec::new();
     until("the job finishes", async || {
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
         let listed = client.get("/v1/jobs").await.is(200).json()["data"][0].clone();
@@ -130,7 +131,9 @@ async fn project_quotas_are_enforced() {
     assert_eq!((&first.json()["limits"]["shards"], &first.json()["used"]["shards"]), (&json!(null), &json!(0)));
     let seen = first.header("etag").expect("an ETag").to_owned();
     let set = |body: Value, etag: &str| {
-        let (admin, path, etag) = (&admin, &path, etag.to_owned());
+        let admin = &admin;
+        let path = &path;
+        let etag = etag.to_owned();
         async move { admin.send(Method::PUT, path, &[("if-match", &*etag)], Some(body)).await }
     };
     let quota = json!({"credits": null, "shards": 2, "blob_bytes": 10, "blob_count": null, "vmem_bytes": null, "uploads": 3,

@@ -74,7 +74,8 @@ async fn payout_is_requested_then_confirmed() {
     let has_payable = |provider: &&Value| micro(&provider["payable"]) > 0;
     let provider = providers["data"].as_array().expect("a list").iter().find(has_payable);
     let provider = provider.unwrap_or_else(|| panic!("no provider has a payable balance: {providers}"));
-    let (id, payable) = (provider["id"].as_str().expect("an ID"), provider["payable"].clone());
+    let id = provider["id"].as_str().expect("an ID");
+    let payable = provider["payable"].clone();
     let payouts = format!("/v1/providers/{id}/payouts");
     client.post(&payouts, json!({"amount": "1000000"})).await.is(422);
 

@@ -46,7 +46,8 @@ async fn query_is_parsed_only_if_authenticated_and_short() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let names = |count: usize| (0..count).map(|n| format!("n{n}")).collect::<Vec<_>>().join("&");
-    let (some, many) = (format!("/v1/jobs?{}", names(1000)), format!("/v1/jobs?{}", names(1700)));
+    let some = format!("/v1/jobs?{}", names(1000));
+    let many = format!("/v1/jobs?{}", names(1700));
     let anonymous = client.with_key("");
     assert_eq!(anonymous.get(&some).await.is(401).problem(), "unauthenticated");
     assert_eq!(anonymous.get(&many).await.is(414).problem(), "invalid-request");

@@ -144,8 +144,8 @@ async fn every_list_paginates_completely_in_both_orders() {
         ("/v1/ledger/accounts?all=true".to_owned(), 5),
     ];
     for (path, count_min) in lists {
-        let (mut ascending, descending) =
-            (list_all(&client, &path, "asc").await, list_all(&client, &path, "desc").await);
+        let mut ascending = list_all(&client, &path, "asc").await;
+        let descending = list_all(&client, &path, "desc").await;
         assert!(
             ascending.len() >= count_min && (count_min > 1 || ascending.len() == count_min),
             "{path}: {ascending:?}"

@@ -76,7 +76,8 @@ async fn check(client: &Client, recorded: &[Recorded]) {
     let step = if is_full() { 1 } else { recorded.len().div_ceil(CHECKED_MAX) };
     for Recorded { path, index, bytes } in recorded.iter().step_by(step) {
         let again = client.get(&at(path, index)).await.is(200);
-        let (then, now) = (String::from_utf8_lossy(bytes), String::from_utf8_lossy(&again.bytes));
+        let then = String::from_utf8_lossy(bytes);
+        let now = String::from_utf8_lossy(&again.bytes);
         assert!(
             without_live_progress(&then) == without_live_progress(&now),
             "{path} at {index}\nwas {then}\nnow {now}"
@@ -100,7 +101,8 @@ async fn point_in_time_reads_match_recorded_responses() {
     let routes = routes(&client, &jobs, &agents[0], provider.as_str().expect("a provider ID")).await;
     assert!(routes.len() > 40, "{routes:?}");
 
-    let (mut recorded, mut round) = (Vec::new(), 0);
+    let mut recorded = Vec::new();
+    let mut round = 0;
     let (rounds, responses) = if is_full() { (24, 1000) } else { (3, 100) };
     while !has_finished(&client, &jobs[0]).await || !has_finished(&client, &jobs[1]).await || round < rounds {
         match round {
@@ -185,7 +187,8 @@ async fn diff_pages_cover_the_same_index_range() {
     }
     let path = format!("/v1/diff?from={start}&limit=2");
     let mut page = client.get(&path).await.is(200).json();
-    let (to, mut changes) = (page["to"].clone(), page["data"].as_array().cloned().expect("a list"));
+    let to = page["to"].clone();
+    let mut changes = page["data"].as_array().cloned().expect("a list");
     while let Some(token) = page["next_page_token"].as_str() {
         // The newest jobs come first, so this one would shift all the others.
         Job::submit(&client, null_job(1, 0)).await;

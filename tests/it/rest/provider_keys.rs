@@ -14,7 +14,8 @@ struct Owner {
 }
 
 async fn owner(cluster: &mut LocalCluster) -> Owner {
-    let (admin, id) = (cluster.client(), cluster.provider().await);
+    let admin = cluster.client();
+    let id = cluster.provider().await;
     let client =
         admin.with_key(&admin.post("/v1/keys", json!({"label": "own", "provider": id})).await.is(201).text("key"));
     // Every provider uses the same idempotency key, which must not collide.
@@ -33,7 +34,8 @@ async fn listed(client: &Client, path: &str, field: &str) -> Vec<Value> {
 #[tokio::test]
 async fn provider_key_manages_only_its_own_agents_and_tokens() {
     let mut cluster = LocalCluster::start().await;
-    let (own, other) = (owner(&mut cluster).await, owner(&mut cluster).await);
+    let own = owner(&mut cluster).await;
+    let other = owner(&mut cluster).await;
     let client = &own.client;
     for (path, id) in [("agents", &own.agent), ("providers", &own.id), ("agents/enrolments", &own.token)] {
         assert_eq!(listed(client, &format!("/v1/{path}"), "id").await, [json!(id)], "{path}");
@@ -69,7 +71,8 @@ async fn provider_key_manages_only_its_own_agents_and_tokens() {
 #[tokio::test]
 async fn provider_key_cannot_override_an_operator_or_drain_an_anchor() {
     let mut cluster = LocalCluster::start().await;
-    let (admin, own) = (cluster.client(), owner(&mut cluster).await);
+    let admin = cluster.client();
+    let own = owner(&mut cluster).await;
     let token = admin.post("/v1/agents/enrolments", json!({"provider": own.id, "anchor": true})).await.is(201);
     let anchor = cluster.enrol(&token.text("token")).await.0.expect("the hub enrols the agent").agent;
     own.client.post(&format!("/v1/agents/{anchor}/drain"), json!({})).await.is(403);
@@ -86,7 +89,8 @@ async fn provider_key_cannot_override_an_operator_or_drain_an_anchor() {
 #[tokio::test]
 async fn provider_key_sees_nothing_of_projects() {
     let mut cluster = LocalCluster::start().await;
-    let (admin, own) = (cluster.client(), owner(&mut cluster).await);
+    let admin = cluster.client();
+    let own = owner(&mut cluster).await;
     let job = Job::submit(&admin, json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true})).await.id;
     let openapi = admin.get("/openapi.json").await.is(200).json();
     let mut allowed = BTreeSet::new();
@@ -123,7 +127,8 @@ async fn provider_key_sees_nothing_of_projects() {
     }
     for extra in [json!({"scopes": ["jobs:read"]}), json!({"project": PROJECT})] {
         let mut body = extra;
-        (body["label"], body["provider"]) = (json!("mixed"), json!(own.id));
+        body["label"] = json!("mixed");
+        body["provider"] = json!(own.id);
         admin.post("/v1/keys", body).await.is(422);
     }
 }

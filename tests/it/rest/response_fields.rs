@@ -11,7 +11,8 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     assert_eq!((&without_agents["eta"], &without_agents["rejected_agents"]), (&Value::Null, &json!([])));
     let agents = cluster.start_agents(2, 2).await;
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
-    let (p50, p95) = (&plan["shards"]["est_seconds"]["p50"], &plan["shards"]["est_seconds"]["p95"]);
+    let p50 = &plan["shards"]["est_seconds"]["p50"];
+    let p95 = &plan["shards"]["est_seconds"]["p95"];
     assert!(p50.as_f64() >= Some(0.5) && p95.as_f64() >= p50.as_f64(), "{plan}");
     assert_eq!(plan["replication"], json!({"floor": 0.0, "expected_overhead": 0.08}));
     // Eight shards on four slots take two waves of half a second each.

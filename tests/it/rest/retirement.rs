@@ -45,7 +45,8 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     let created_at = done.finished(&client).await["created_at"].as_str().expect("a timestamp").to_owned();
     let middle = client.get("/v1/jobs").await.index();
     let mut waiting = null_job(1, 0);
-    (waiting["requirements"], waiting["allow_wait"]) = (json!({"regions": ["nowhere"]}), json!(true));
+    waiting["requirements"] = json!({"regions": ["nowhere"]});
+    waiting["allow_wait"] = json!(true);
     let open = Job::submit(&client, waiting.clone()).await;
     let cancelled = Job::submit(&client, waiting).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);

@@ -237,7 +237,8 @@ async fn stalled_exports_do_not_block_other_requests() {
         Job::submit(&client, job).await;
     }
     let path = "/v1/log/export?format=ndjson";
-    let (one, other) = (client.body_chunks(path, &[]).await, client.body_chunks(path, &[]).await);
+    let one = client.body_chunks(path, &[]).await;
+    let other = client.body_chunks(path, &[]).await;
     assert!(one.is_some() && other.is_some(), "an export did not start");
     let page = cluster.client().get("/v1/log?limit=1").await.is(200).json();
     assert_eq!(page["data"][0]["index"], 1);

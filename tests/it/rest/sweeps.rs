@@ -24,8 +24,8 @@ async fn table_has_parameters_and_results_whether_or_not_its_jobs_have_retired()
     assert_eq!((&table["by_state"], &table["parameters"]), (&json!({"succeeded": 2}), &json!(["strike"])));
     assert_eq!(table["results"][0], "mean");
     for (row, (job, strike)) in [(&jobs[0], "90"), (&jobs[2], "110")].into_iter().enumerate() {
-        let (row, document): (_, Value) =
-            (&table["rows"][row], serde_json::from_slice(&job.result(&client).await).expect("JSON"));
+        let row = &table["rows"][row];
+        let document: Value = serde_json::from_slice(&job.result(&client).await).expect("JSON");
         assert_eq!((&row["job"], &row["params"]["strike"]), (&json!(job.id), &json!(strike)));
         assert_eq!(row["results"]["quantile_0.99"], document["quantiles"][2]["value"]["value"]);
     }

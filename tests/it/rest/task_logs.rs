@@ -17,7 +17,8 @@ async fn chunk(client: &Client, job: &Job, query: &str) -> LogChunk {
 
 /// Follows standard output to its end. Returns it with `?` for each omitted byte.
 async fn follow(client: &Client, job: &Job) -> Vec<u8> {
-    let (mut seen, mut query) = (Vec::new(), String::new());
+    let mut seen = Vec::new();
+    let mut query = String::new();
     until("the log is complete", async || {
         let chunk = chunk(client, job, &query).await;
         seen.resize(seen.len() + chunk.omitted_bytes as usize, b'?');
@@ -76,7 +77,8 @@ async fn every_byte_is_delivered_once_or_counted_as_omitted() {
 async fn log_that_exceeds_the_quota_fails_its_task_and_says_why() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_command_agents(1, 1).await;
-    let (client, mut body) = (cluster.client(), shell("seq 1 10000"));
+    let client = cluster.client();
+    let mut body = shell("seq 1 10000");
     let quota = Some(json!({"blob_bytes": 10_000}));
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], quota).await.is(200);
     body["limits"] = json!({"max_attempts": 1});
@@ -91,7 +93,8 @@ async fn log_that_exceeds_the_quota_fails_its_task_and_says_why() {
 #[tokio::test]
 async fn task_reads_the_blobs_of_its_job_and_no_others_while_it_has_its_lease() {
     let mut cluster = LocalCluster::start().await;
-    let (client, provider) = (cluster.client(), cluster.provider().await);
+    let client = cluster.client();
+    let provider = cluster.provider().await;
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/providers/{provider}"), &[], None).await.is(200);
     let (_, dir) = cluster.enrol(&cluster.agent_token(&provider).await).await;
     let agent = ManualAgent::connect_for_commands(&dir, PROJECT).await;
@@ -100,7 +103,8 @@ async fn task_reads_the_blobs_of_its_job_and_no_others_while_it_has_its_lease() 
         put_blob(&client, &digest, contents.to_vec()).await;
         digest
     };
-    let (input, unrelated) = (put(b"input").await, put(b"unrelated").await);
+    let input = put(b"input").await;
+    let unrelated = put(b"unrelated").await;
     let mut body = shell("cat in");
     let manifest = json!([{"path": "in", "digest": input, "bytes": 5}]).to_string();
     body["spec"]["inputs"] = put(manifest.as_bytes()).await.into();

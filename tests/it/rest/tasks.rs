@@ -17,7 +17,8 @@ async fn listed(client: &Client, tasks: &str, query: &str) -> Vec<u64> {
     let (mut all, mut token) = page(client, &format!("{tasks}?limit=2&{query}")).await;
     while let Some(next) = token {
         let (more, next) = page(client, &format!("{tasks}?limit=2&{query}&page_token={next}")).await;
-        (all, token) = ([all, more].concat(), next);
+        all = [all, more].concat();
+        token = next;
     }
     all
 }

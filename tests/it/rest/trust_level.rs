@@ -28,7 +28,8 @@ async fn removed_agent_is_disconnected_and_cannot_reconnect() {
     let mut cluster = LocalCluster::start().await;
     let dir = enrol_untrusted(&mut cluster).await;
     let agent = start_agent(&dir).await;
-    let (client, path) = (cluster.client(), format!("/v1/agents/{}/remove", agent.agent_id()));
+    let client = cluster.client();
+    let path = format!("/v1/agents/{}/remove", agent.agent_id());
     let reason = json!({"reason": "its results differ from day to day"});
     let removed = client.post_once(&path, "once", reason.clone()).await.is(200);
     assert_eq!((removed.text("trust_level"), removed.json()["lease_limit"].as_u64()), ("removed".into(), Some(0)));
@@ -44,7 +45,8 @@ async fn removed_agent_is_disconnected_and_cannot_reconnect() {
     assert_eq!(client.post(&path, reason).await.is(409).problem(), "invalid-transition");
     // The agent's owner can still query its status without an API key.
     let status: Value = serde_json::from_str(&Fleet::default().status(&dir).await.expect("a response")).expect("JSON");
-    let (trust_level, explanation) = (&status["trust_level_change"], &status["explanation"]);
+    let trust_level = &status["trust_level_change"];
+    let explanation = &status["explanation"];
     assert_eq!((&trust_level["code"], &explanation["reason"]), (&json!("requested"), &json!("removed")));
 }
 
@@ -89,7 +91,8 @@ async fn only_operators_see_spot_checks() {
     assert_eq!(client.get(&events).await.is(200).json()["data"], json!([]));
 
     let shard = format!("{}.{}", job.id, selected[0]["data"]["shards"][0][0]);
-    let (shown, explained) = (format!("/v1/shards/{shard}"), format!("/v1/shards/{shard}/explain"));
+    let shown = format!("/v1/shards/{shard}");
+    let explained = format!("/v1/shards/{shard}/explain");
     assert_eq!(operator.get(&shown).await.is(200).text("state"), "verifying");
     assert_eq!(operator.get(&explained).await.is(200).json()["reason"], "verifying");
     assert_eq!(client.get(&shown).await.is(200).text("state"), "verified");

@@ -88,7 +88,8 @@ async fn check_that_was_running_at_two_crashes_fails_only_its_own_job() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let waiting = json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true});
-    let (culprit, bystander) = (Job::submit(&client, waiting.clone()).await, Job::submit(&client, waiting).await);
+    let culprit = Job::submit(&client, waiting.clone()).await;
+    let bystander = Job::submit(&client, waiting).await;
     cluster.kill_node("n1").await;
     for (job, crashes) in [(&culprit, 2), (&bystander, 1)] {
         let marker = format!("checks/{}.{}.{crashes}", job.id, Digest::of(b"result").hex());

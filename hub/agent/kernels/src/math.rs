@@ -168,7 +168,8 @@ fn ln_scaled(x: f64, scale: f64) -> f64 {
     let k = f64::from_bits(ROUND.to_bits() | (shifted >> 52)) - (ROUND + 1023.0 + scale);
     let f = f64::from_bits((shifted & ((1 << 52) - 1)).wrapping_add(LOWEST)) - 1.0;
     let s = f / (2.0 + f);
-    let (square, half) = (s * s, 0.5 * f * f);
+    let square = s * s;
+    let half = 0.5 * f * f;
     let correction = s * (half + square * polynomial(&LN, square)) + k * LN_2_LOW;
     k * LN_2_HIGH + (f - (half - correction))
 }
@@ -181,7 +182,8 @@ pub fn sin_cos_turns(turns: f64) -> (f64, f64) {
     let rounded = 4.0 * turns + ROUND;
     let q = 4.0 * turns - (rounded - ROUND);
     let square = q * q;
-    let (sin, cos) = (q * polynomial(&SIN, square), 1.0 + square * polynomial(&COS, square));
+    let sin = q * polynomial(&SIN, square);
+    let cos = 1.0 + square * polynomial(&COS, square);
     let quadrant = rounded.to_bits();
     let (sin, cos) = if quadrant & 1 == 0 { (sin, cos) } else { (cos, -sin) };
     let sign = (quadrant & 2) << 62;

@@ -32,7 +32,8 @@ impl Generator {
         // Each 32-bit value is the low half of a 64-bit lane, whose high half is ignored.
         let mut c = [position, position >> 32, self.stream, self.stream >> 32];
         for [k0, k1] in &self.round_keys {
-            let (p0, p1) = (MULTIPLIERS[0].wrapping_mul(c[0] & LOW), MULTIPLIERS[1].wrapping_mul(c[2] & LOW));
+            let p0 = MULTIPLIERS[0].wrapping_mul(c[0] & LOW);
+            let p1 = MULTIPLIERS[1].wrapping_mul(c[2] & LOW);
             c = [(p1 >> 32) ^ c[1] ^ k0, p1, (p0 >> 32) ^ c[3] ^ k1, p0];
         }
         [c[0] & LOW | c[1] << 32, c[2] & LOW | c[3] << 32]
@@ -47,7 +48,8 @@ impl Generator {
     /// Writes the low and the high words of consecutive positions, starting at `first`.
     pub fn fill(&self, simd: Simd, first: u64, low: &mut [u64], high: &mut [u64]) {
         vectorized!(simd, {
-            let (generator, mut position) = (*self, first);
+            let generator = *self;
+            let mut position = first;
             for (low, high) in low.iter_mut().zip(high) {
                 [*low, *high] = generator.block(position);
                 position = position.wrapping_add(1);
@@ -67,7 +69,8 @@ pub fn uniform(word: u64) -> f64 {
 /// This is the Box–Muller transform. Unlike an inverse CDF or a ziggurat, it has no branches.
 #[inline(always)]
 pub fn normals([u, v]: [f64; 2]) -> [f64; 2] {
-    let (radius, (sin, cos)) = (sqrt(-2.0 * ln_positive(u)), sin_cos_turns(v));
+    let radius = sqrt(-2.0 * ln_positive(u));
+    let (sin, cos) = sin_cos_turns(v);
     [radius * cos, radius * sin]
 }
 
@@ -89,7 +92,8 @@ mod tests {
             ([u64::MAX; 3], [0x41c83b0e_408f276d, 0x6d5451fd_a20bc7c6]),
             (pi, [0x94fdcceb_d16cfe09, 0x24126ea1_5001e420]),
         ] {
-            let (mut low, mut high) = ([0; 64], [0; 64]);
+            let mut low = [0; 64];
+            let mut high = [0; 64];
             Generator::new(seed, stream).fill(Simd::detect(), position.wrapping_sub(5), &mut low, &mut high);
             assert_eq!([low[5], high[5]], answer, "seed {seed:x}");
         }

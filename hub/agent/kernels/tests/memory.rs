@@ -37,7 +37,8 @@ impl Blobs for Recorder<'_> {
     }
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        let (mut all, mut digest) = (Vec::new(), Digest::default());
+        let mut all = Vec::new();
+        let mut digest = Digest::default();
         for part in parts {
             let part = part?;
             allocation_counter::opt_out(|| all.extend_from_slice(&part));
@@ -119,7 +120,8 @@ fn npy(blobs: &MemoryBlobs, shape: &[u64], entry: impl Fn(u64) -> f64) -> String
 /// Runs a product of zeros.
 fn gemm([rows, inner, cols]: [u64; 3], tile: [u64; 2]) -> u64 {
     let blobs = &MemoryBlobs::default();
-    let (a, b) = (npy(blobs, &[rows, inner], |_| 0.0), npy(blobs, &[inner, cols], |_| 0.0));
+    let a = npy(blobs, &[rows, inner], |_| 0.0);
+    let b = npy(blobs, &[inner, cols], |_| 0.0);
     run(
         "blas",
         json!({"op": "gemm", "dtype": "f64", "A": a, "B": b, "tile": tile}),
@@ -151,18 +153,18 @@ fn large_tile_stays_within_its_reservations() {
 #[test]
 fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
     const SIDE: u64 = 96;
-    let (adapter, blobs) = (
-        Registry.newest("blas").and_then(|adapter| adapter.reducer()).expect("a built-in kind"),
-        &MemoryBlobs::default(),
-    );
+    let adapter = Registry.newest("blas").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
+    let blobs = &MemoryBlobs::default();
     let a = npy(blobs, &[SIDE, SIDE], |at| (at % 11) as f64);
     let spec = &adapter.check_spec(&json!({"A": a, "B": a, "tile": [6, 6]}), None).expect("the spec is valid").spec;
     let hub = Recorder::new(blobs);
     let plan = adapter.plan(&JobProgress::new(spec), PlanHints::default(), &hub).expect("the job can be planned");
-    let (mut accumulator, mut sampled) = (adapter.new_accumulator(spec, &plan.body), 0);
+    let mut accumulator = adapter.new_accumulator(spec, &plan.body);
+    let mut sampled = 0;
     for shard in 0..plan.shard_count as ShardIndex {
         let result = forge_kernels::blas::run(&adapter.payload(spec, &plan.body, shard), &mut Recorder::new(blobs));
-        let (result, checker) = (result.expect("the shard succeeds"), Recorder::new(blobs));
+        let result = result.expect("the shard succeeds");
+        let checker = Recorder::new(blobs);
         assert_eq!(adapter.check_blobs(spec, &plan.body, shard, &result, &checker), Ok(0));
         sampled += u64::from(checker.read.get() > 0);
         accumulator.fold(shard, &result);
@@ -220,7 +222,8 @@ fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
     let begin = 256 + 12 * attributes;
     let dimensions = [words(&[0, 10, 2]), name("time"), words(&[2]), name("lon"), words(&[points])].concat();
     let attributes = [words(&[12, attributes]), words(&[0, 1, 0]).repeat(attributes as usize)].concat();
-    let (v, lon) = (words(&[2, 0, 1, 0, 0, 1, 0, begin]), words(&[1, 1, 0, 0, 1, 0, begin]));
+    let v = words(&[2, 0, 1, 0, 0, 1, 0, begin]);
+    let lon = words(&[1, 1, 0, 0, 1, 0, begin]);
     let mut file =
         [b"CDF\x01".to_vec(), dimensions, attributes, words(&[11, 2]), name("v"), v, name("lon"), lon].concat();
     file.resize((begin + 2 * points) as usize, 1);
@@ -229,18 +232,18 @@ fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
 
 #[test]
 fn headers_are_read_up_to_a_limit_at_submission() {
-    let (adapter, blobs) = (
-        Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind"),
-        MemoryBlobs::default(),
-    );
+    let adapter = Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
+    let blobs = MemoryBlobs::default();
     let mut file = netcdf(4, 1);
     // Turn the only attribute into a long text.
-    let (at, extra) = (60, 1u32 << 20);
+    let at = 60;
+    let extra = 1u32 << 20;
     file[at - 4..at].copy_from_slice(&extra.to_be_bytes());
     file[at - 5] = 2;
     file.splice(at..at, vec![b' '; extra as usize]);
     let spec = pca(vec![blobs.keep(&file).to_string(); 100], "netcdf");
-    let (spec, recorder) = (adapter.check_spec(&spec, None).expect("the spec is valid").spec, Recorder::new(&blobs));
+    let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
+    let recorder = Recorder::new(&blobs);
     adapter.check_inputs(&spec, &recorder).expect("the files are valid");
     assert!((32 * MIB..34 * MIB).contains(&recorder.read.get()), "read {} bytes", recorder.read.get());
 }

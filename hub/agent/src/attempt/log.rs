@@ -48,7 +48,8 @@ struct State {
 
 impl Log {
     fn new(bytes_max: u64, folder: &Path) -> Log {
-        let (head_bytes, tail_bytes) = (bytes_max / 2, bytes_max.div_ceil(2).max(1));
+        let head_bytes = bytes_max / 2;
+        let tail_bytes = bytes_max.div_ceil(2).max(1);
         Log { head_bytes, tail_bytes, folder: folder.to_owned(), state: Mutex::default() }
     }
 
@@ -87,7 +88,8 @@ impl Log {
             let (position, count) = self.locate(state.written, bytes.len());
             let written = state.write_at(&bytes[..count], position, &self.folder);
             written.map_err(|error| disk::fault("scratch-unwritable", "the task's log", &error))?;
-            (state.written, bytes) = (state.written + count as u64, &bytes[count..]);
+            state.written += count as u64;
+            bytes = &bytes[count..];
         }
         Ok(())
     }
@@ -99,7 +101,8 @@ impl Log {
     pub fn read(&self, offset: u64) -> Result<LogPart, Fault> {
         let state = self.state();
         let range = part_at(offset, &self.omitted_of(state.written), state.written);
-        let (mut bytes, mut filled) = (vec![0; (range.end - range.start) as usize], 0);
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let mut filled = 0;
         while filled < bytes.len() {
             let (position, count) = self.locate(range.start + filled as u64, bytes.len() - filled);
             let read = state.read_at(&mut bytes[filled..filled + count], position);
@@ -127,7 +130,8 @@ impl State {
             fs::create_dir_all(folder)?;
             let file = tempfile::tempfile_in(folder)?;
             file.write_all_at(&self.memory, 0)?;
-            (self.file, self.memory) = (Some(file), Vec::new());
+            self.file = Some(file);
+            self.memory = Vec::new();
         }
         if let Some(file) = &self.file {
             return file.write_all_at(bytes, position);
@@ -171,7 +175,8 @@ mod tests {
 
     #[test]
     fn reader_that_keeps_up_misses_nothing() {
-        let (log, mut seen) = (Log::new(8, Path::new("unused")), Vec::new());
+        let log = Log::new(8, Path::new("unused"));
+        let mut seen = Vec::new();
         for word in ["one ", "two ", "six ", "a ", "ten"] {
             log.append(word.as_bytes()).expect("append");
             seen.extend(log.read(seen.len() as u64).expect("read").bytes);

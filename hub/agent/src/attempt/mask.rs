@@ -39,7 +39,8 @@ impl Mask {
     /// Takes the next part of the stream, and returns what can be shown. Nothing is held back if it `is_last`.
     pub fn push(&mut self, bytes: &[u8], is_last: bool) -> Vec<u8> {
         let all = [&self.held, bytes].concat();
-        let (mut rest, mut shown) = (&all[..], Vec::with_capacity(all.len()));
+        let mut rest = &all[..];
+        let mut shown = Vec::with_capacity(all.len());
         while let [first, others @ ..] = rest {
             let mut candidates = self.secrets.iter().filter(|secret| secret[0] == *first);
             match candidates.find(|secret| rest.starts_with(secret) || !is_last && secret.starts_with(rest)) {

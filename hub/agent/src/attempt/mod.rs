@@ -119,7 +119,8 @@ impl Contents {
 
 impl Attempt {
     pub fn new(lease: LeaseId, blobs: Option<ShardBlobs>) -> Attempt {
-        let (placement, logs) = (Placement::default(), OnceLock::new());
+        let placement = Placement::default();
+        let logs = OnceLock::new();
         Attempt {
             lease,
             placement,
@@ -202,11 +203,9 @@ impl Attempt {
 
     /// Returns what to report about a task.
     pub(crate) fn status(&self) -> Option<AttemptStatus> {
-        let (terms, course, now) = (
-            self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?,
-            *self.course(),
-            Instant::now(),
-        );
+        let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
+        let course = *self.course();
+        let now = Instant::now();
         let phase = match course {
             Course { started: None, .. } => Phase::Fetching,
             Course { ended: None, .. } => Phase::Running,

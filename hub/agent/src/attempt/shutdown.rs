@@ -38,7 +38,8 @@ impl Shutdown {
     /// Records a signal to an agent that is draining already, upon which all of its tasks have to stop.
     pub fn evict(&self, now: Instant) {
         if let Some(drain) = &mut *self.drain() {
-            (drain.signalled_at, drain.is_evicting) = (Some(now), true);
+            drain.signalled_at = Some(now);
+            drain.is_evicting = true;
         }
     }
 
@@ -67,7 +68,9 @@ mod tests {
 
     #[test]
     fn task_is_signalled_a_grace_period_before_its_agent_stops() {
-        let (shutdown, start, s) = (Shutdown::default(), Instant::now(), Duration::from_secs);
+        let shutdown = Shutdown::default();
+        let start = Instant::now();
+        let s = Duration::from_secs;
         assert_eq!(shutdown.stop_within(start, s(10), true), None);
         shutdown.begin(start, Some(start + s(61)), false);
         let due = |grace, can_checkpoint| {

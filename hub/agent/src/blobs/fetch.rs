@@ -52,7 +52,8 @@ impl ShardBlobs {
     /// # Errors
     /// Those of reading the slices.
     pub(crate) fn fetch(&self, slices: impl IntoIterator<Item = Slice>) -> Result<(), Fault> {
-        let (mut wanted, mut total) = (BTreeMap::<Digest, Vec<Range<u64>>>::new(), 0u64);
+        let mut wanted = BTreeMap::<Digest, Vec<Range<u64>>>::new();
+        let mut total = 0u64;
         let bytes_max = self.blobs.cache.bytes_max() / CACHE_DIVISOR;
         for Slice { digest, offset, bytes } in slices.into_iter().filter(|slice| slice.bytes > 0) {
             total = total.saturating_add(bytes);

@@ -103,7 +103,8 @@ impl Rig {
                 }
             }
         });
-        let (runtime, data) = (Runtime::new().expect("a runtime"), tempfile::tempdir().expect("a directory"));
+        let runtime = Runtime::new().expect("a runtime");
+        let data = tempfile::tempdir().expect("a directory");
         let blobs = Arc::new(Blobs::new(data.path(), cache_bytes_max, runtime.handle().clone()));
         Rig { hub, base, blobs, data, _runtime: runtime }
     }
@@ -135,7 +136,8 @@ impl Rig {
             bytes: blob.len() as u64,
             query: String::new(),
         };
-        let (bases, read) = (vec![self.base.clone(); 2], self.hub.blobs.iter().map(grant).collect());
+        let bases = vec![self.base.clone(); 2];
+        let read = self.hub.blobs.iter().map(grant).collect();
         ShardBlobs::new(
             self.blobs.clone(),
             BlobAccess { bases, ca: None, read, read_query: None, write_query: String::new() },
@@ -246,7 +248,8 @@ fn tasks_that_start_together_download_an_unlisted_blob_once() {
     let rig = Rig::new(Hub::with([pattern(3 * CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
     let (digest, blob) = &rig.hub.blobs[0];
     let run = || {
-        let (task, mut last) = (rig.task(), [0]);
+        let task = rig.task();
+        let mut last = [0];
         task.read(digest, task.bytes(digest).expect("its size") - 1, &mut last).expect("read");
         assert_eq!(blob.last(), last.first());
     };
@@ -263,7 +266,8 @@ fn least_recently_used_blobs_are_evicted_unless_in_use() {
         rig.read(blob, 0..1).expect("read");
     }
     assert_eq!(cached(), [true, false, true, false]);
-    let (shard, link) = (rig.shard(), rig.data.path().join("link"));
+    let shard = rig.shard();
+    let link = rig.data.path().join("link");
     assert_eq!(shard.link(&rig.hub.blobs[3].0, std::slice::from_ref(&(0..5000)), &link), Ok(true));
     rig.read(0, 0..1).expect("read");
     assert_eq!(cached(), [false, false, false, true], "a blob in use stays although it exceeds the limit");
@@ -311,7 +315,8 @@ fn cancelling_a_shard_stops_its_transfers() {
     let (rig, connections) = Rig::stalled();
     for is_upload in [false, true] {
         let cancelled = Arc::new(AtomicBool::new(false));
-        let (shard, digest) = (rig.shard().cancelled_by(cancelled.clone()), rig.hub.blobs[0].0);
+        let shard = rig.shard().cancelled_by(cancelled.clone());
+        let digest = rig.hub.blobs[0].0;
         let transfer = std::thread::spawn(move || {
             let mut parts = std::iter::once(Ok(vec![1]));
             if is_upload { shard.put(&mut parts).map(drop) } else { shard.read(&digest, 0, &mut [0]) }

@@ -114,8 +114,8 @@ async fn try_download(
     hashes: &OnceCell<Vec<BlockHash>>,
     file: &File,
 ) -> Result<(), Error> {
-    let (path, mut hasher) =
-        (format!("/v1/blobs/{}?{}", grant.digest, grant.query), BlockHasher::starting_at(range.start));
+    let path = format!("/v1/blobs/{}?{}", grant.digest, grant.query);
+    let mut hasher = BlockHasher::starting_at(range.start);
     let write: Sink<'_> = &mut |chunk| {
         file.write_all_at(chunk, hasher.offset()).map_err(|error| Error::File { path: "blob cache".into(), error })?;
         hasher.update(chunk);
@@ -136,7 +136,8 @@ async fn try_download(
 
 /// Downloads the hashes of a blob's blocks, and verifies them against its digest.
 async fn block_hashes(client: &Client, grant: &BlobGrant) -> Result<Vec<BlockHash>, Error> {
-    let (path, mut body) = (format!("/v1/blobs/{}/blocks?{}", grant.digest, grant.query), Vec::new());
+    let path = format!("/v1/blobs/{}/blocks?{}", grant.digest, grant.query);
+    let mut body = Vec::new();
     let bytes = grant.bytes.div_ceil(BLOCK_BYTES) as usize * size_of::<BlockHash>();
     let append: Sink<'_> = &mut |chunk| {
         body.extend_from_slice(chunk);

@@ -219,7 +219,8 @@ impl Host for LocalHost {
                 tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
             }
             self.stored.incarnation = welcome.incarnation;
-            (self.stored.position, self.stored.chain) = (welcome.position, welcome.chain);
+            self.stored.position = welcome.position;
+            self.stored.chain = welcome.chain;
             self.save();
         }
     }
@@ -270,12 +271,14 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     if let Some(sandbox) = config.task_sandbox().filter(|_| !capabilities.commands.projects.is_empty()) {
         crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
     }
-    let (capacity, blobs) = (capabilities.resources(slots), Arc::new(blobs));
+    let capacity = capabilities.resources(slots);
+    let blobs = Arc::new(blobs);
     let work =
         Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
-    let (counts, shutdown) = (work.counts.clone(), work.shutdown.clone());
+    let counts = work.counts.clone();
+    let shutdown = work.shutdown.clone();
     let host = LocalHost {
         work,
         stored,
@@ -307,7 +310,8 @@ async fn serve_sessions(
     // The node of the last session, unless the agent is to return to it.
     let mut avoided = None;
     let mut duplicate_since = None;
-    let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
+    let mut unreached_since = Instant::now();
+    let key = agent.key.clone();
     loop {
         let wanted = *order.borrow_and_update();
         if wanted == Order::Drain {
@@ -319,7 +323,8 @@ async fn serve_sessions(
             Order::Drain if unreached_since.elapsed() > DRAIN_DIAL_DEADLINE => return Stopped::Undelivered,
             Order::Drain | Order::Run => {}
         }
-        let (known, preferred) = (agent.host.stored.hubs.clone(), agent.host.preferred_hub.clone());
+        let known = agent.host.stored.hubs.clone();
+        let preferred = agent.host.preferred_hub.clone();
         let is_preferred = |hub: &HubAddress| match &preferred {
             Some(preferred) => preferred.is(hub),
             None => avoided.as_ref() != Some(hub),

@@ -65,7 +65,9 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
         return CommandConsent::default();
     };
     let unconfined = !isolation.confines_files();
-    let (isolation, projects, network) = (isolation.name(), sorted(allowed.projects.clone()), allowed.network);
+    let isolation = isolation.name();
+    let projects = sorted(allowed.projects.clone());
+    let network = allowed.network;
     if !unconfined {
         tracing::info!(projects = projects.join(","), network, "accepting commands");
     } else if allowed.unconfined {
@@ -95,7 +97,8 @@ fn installed() -> Vec<String> {
 fn version_in(text: &str) -> Option<String> {
     let word = text.strip_prefix("ffmpeg version ")?.split_whitespace().next()?.trim_start_matches('n');
     let mut numbers = word.split(['.', '-']);
-    let (major, minor) = (numbers.next()?.parse::<u32>().ok()?, numbers.next()?.parse::<u32>().ok()?);
+    let major = numbers.next()?.parse::<u32>().ok()?;
+    let minor = numbers.next()?.parse::<u32>().ok()?;
     Some(format!("{major}.{minor}"))
 }
 

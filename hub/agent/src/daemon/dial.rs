@@ -99,7 +99,8 @@ impl Dialer {
     ) -> Result<(Connection, &'h HubAddress), DialError> {
         let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
         config.transport_config(Arc::new(SETTINGS.transport_config()));
-        let (config, has_preference) = (&config, hubs.iter().any(&is_preferred));
+        let config = &config;
+        let has_preference = hubs.iter().any(&is_preferred);
         // Starting at a random node spreads a fleet over those that are equally near.
         let order = hubs.iter().cycle().skip(rand::random_range(0..hubs.len())).take(hubs.len());
         let mut attempts = FuturesUnordered::from_iter(order.zip(0..).map(|(hub, position)| {
@@ -109,7 +110,8 @@ impl Dialer {
                 (self.dial(config, hub).await, hub)
             }
         }));
-        let (_permit, mut failure) = (self.dials.acquire().await, None);
+        let _permit = self.dials.acquire().await;
+        let mut failure = None;
         while let Some((dialled, hub)) = attempts.next().await {
             match dialled {
                 Ok(connection) => return Ok((connection, hub)),
@@ -178,7 +180,8 @@ impl Dialer {
             let sink = sink.with(|datagram| ok::<_, tungstenite::Error>(Message::Binary(datagram)));
             let datagrams = messages.scan((), |(), message| ready(message.ok().map(Message::into_data)));
             let (endpoint, carry) = tunnel::endpoint(None, sink, datagrams);
-            let (mut carry, mut closing) = (carry.boxed(), self.tunnels.subscribe());
+            let mut carry = carry.boxed();
+            let mut closing = self.tunnels.subscribe();
             let connection = tokio::select! { biased;
                 connection = handshake(&endpoint, config, tunnel::PEER, url) => connection?,
                 () = &mut carry => return Err(failed("it was closed during the handshake".into())),

@@ -108,7 +108,9 @@ impl Fleet {
         let mut hubs = token.hubs.clone();
         hubs.extend(earlier.iter().flat_map(|stored| &stored.hubs).filter(|hub| !token.hubs.contains(hub)).cloned());
         let request = AgentToHub::Enrol { secret: token.secret };
-        let (mut outages, mut pause, mut next) = (OutageLog::default(), PAUSE_MIN, 0);
+        let mut outages = OutageLog::default();
+        let mut pause = PAUSE_MIN;
+        let mut next = 0;
         tracing::info!(hub = %hubs[next], "enrolling");
         let response = loop {
             let hub = &hubs[next % hubs.len()];
@@ -124,7 +126,8 @@ impl Fleet {
             outages.cannot("enrol", &hub.to_string(), &why);
             // Full jitter, because a whole fleet may be waiting for the same hub.
             tokio::time::sleep(rand::random_range(Duration::ZERO..pause)).await;
-            (pause, next) = ((pause * 2).min(PAUSE_MAX), next + 1);
+            pause = (pause * 2).min(PAUSE_MAX);
+            next += 1;
         };
         if earlier.is_none_or(|earlier| earlier.agent != response.agent) {
             let Enrolled { agent, provider } = save(response, hubs, data)?;

@@ -34,7 +34,8 @@ pub enum StartError {
 /// use std::path::Path;
 ///
 /// # async fn run(token: &str) -> Result<(), Box<dyn std::error::Error>> {
-/// let (fleet, data) = (Fleet::default(), Path::new("agent-data"));
+/// let fleet = Fleet::default();
+/// let data = Path::new("agent-data");
 /// fleet.enrol(token, data).await?; // only once
 /// let agent = fleet.start(AgentConfig::new(data)).await?;
 /// agent.ready().await?;

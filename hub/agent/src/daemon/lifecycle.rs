@@ -89,7 +89,8 @@ impl Fleet {
         mut stop_requests: impl Stream<Item = ()> + Unpin,
         mut on_ready: impl FnMut(AgentId),
     ) -> Result<(), RunError> {
-        let (schedule, data) = (Schedule::of(&options, Instant::now()), &config.data);
+        let schedule = Schedule::of(&options, Instant::now());
+        let data = &config.data;
         let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
         let _lock = lock(data)?;
         if let (Some(hub), Some(token)) = (&config.hub, &mut options.token) {
@@ -168,7 +169,8 @@ async fn supervise(
     let mut idle_check = tokio::time::interval(IDLE_CHECK_INTERVAL);
     idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // `None` until the agent has connected.
-    let (mut idle_since, mut seen) = (None::<Instant>, ShardCounts::default());
+    let mut idle_since = None::<Instant>;
+    let mut seen = ShardCounts::default();
     let why = loop {
         tokio::select! { biased;
             Some(()) = stop_requests.next() => break ASKED,
@@ -272,8 +274,8 @@ mod tests {
     #[test]
     fn agent_drains_and_stops_before_its_time_limit() {
         let seconds = |limit, drain_timeout: Option<u64>| {
-            let (time_limit, drain_timeout) =
-                (Some(Duration::from_secs(limit)), drain_timeout.map(Duration::from_secs));
+            let time_limit = Some(Duration::from_secs(limit));
+            let drain_timeout = drain_timeout.map(Duration::from_secs);
             let start = Instant::now();
             let schedule = Schedule::of(&RunOptions { time_limit, drain_timeout, ..RunOptions::default() }, start);
             [schedule.drain_at, schedule.stop_at].map(|at| at.map(|at| (at - start).as_secs_f64()))

@@ -38,7 +38,8 @@ impl Fleet {
     /// [`ReplaceKeyError`].
     pub async fn replace_key(&self, data: &Path) -> Result<Enrolled, ReplaceKeyError> {
         let stored = Stored::load(data).map_err(StartError::from)?;
-        let (path, new_path) = (data.join(KEY_FILE), data.join(NEW_KEY_FILE));
+        let path = data.join(KEY_FILE);
+        let new_path = data.join(NEW_KEY_FILE);
         let old = Identity::load(&path).map_err(StartError::from)?;
         // Reuse the key from an earlier attempt, which may have reached the hub.
         if !new_path.exists() {

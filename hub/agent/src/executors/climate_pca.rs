@@ -49,7 +49,8 @@ fn read_slab(
     let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
     runner::sandbox(scratch.base())?.run(action, scratch, limits, &mut || host.progress(0, 1))?;
     check_answer(scratch)?;
-    let (source, slab) = (decode::<Source>(&scratch.read(SOURCE)?), scratch.read(SLAB)?);
+    let source = decode::<Source>(&scratch.read(SOURCE)?);
+    let slab = scratch.read(SLAB)?;
     [SOURCE, SLAB].into_iter().for_each(|name| scratch.remove(name));
     let is_valid = |source: &Source| {
         source.grid.is_consistent()

@@ -44,7 +44,8 @@ impl<T: Send + 'static> Idle<T> {
         let mut state = lock(&self.state);
         state.entries.insert(0, (Instant::now(), value));
         if !state.has_sweeper {
-            let (pool, thread) = (Arc::downgrade(self), std::thread::Builder::new().name("forge-idle".into()));
+            let pool = Arc::downgrade(self);
+            let thread = std::thread::Builder::new().name("forge-idle".into());
             state.has_sweeper = thread.spawn(move || Self::sweep(&pool)).is_ok();
         }
         if state.entries.len() > self.count_max {

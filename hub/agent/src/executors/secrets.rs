@@ -57,8 +57,8 @@ impl Secrets {
 
 /// Returns what the owner offers under a name to the project of an attempt.
 pub(super) fn offered<'a, T>(all: &'a BTreeMap<(String, String), T>, name: &str, attempt: &Attempt) -> Option<&'a T> {
-    let (project, project_name) =
-        (attempt.placement().project, attempt.terms().map_or("", |terms| &terms.project_name));
+    let project = attempt.placement().project;
+    let project_name = attempt.terms().map_or("", |terms| &terms.project_name);
     all.iter()
         .find(|((entry, known), _)| known == name && CommandConsent::is_entry_for(entry, project, project_name))
         .map(|(_, value)| value)

@@ -40,7 +40,8 @@ impl Volumes {
             return Err("a name consists of up to 64 letters, digits, hyphens and underscores".into());
         }
         let path = Path::new(folder.strip_suffix(WRITABLE).or(folder.strip_suffix(":ro")).unwrap_or(folder));
-        let (mount, path) = (mount_of(path)?, std::path::absolute(path).map_err(|error| error.to_string())?);
+        let mount = mount_of(path)?;
+        let path = std::path::absolute(path).map_err(|error| error.to_string())?;
         if folder.ends_with(WRITABLE) {
             self.0.insert((project.into(), format!("{name}{WRITABLE}")), Mount { is_writable: true, ..mount.clone() });
         }

@@ -66,7 +66,8 @@ fn run(
     profile: &Profile,
     is_signalled: &AtomicBool,
 ) -> io::Result<Report> {
-    let (is_command, is_worker) = (profile.commands.is_some(), channel.is_some());
+    let is_command = profile.commands.is_some();
+    let is_worker = channel.is_some();
     if is_command {
         // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
         for pipe in [io::stdout().as_fd(), io::stderr().as_fd()] {
@@ -101,7 +102,8 @@ fn run(
 /// Lets all of a task's processes use the grace period. SIGTERM ends a wrapper script at once, while the program that
 /// it has started may be saving its state.
 fn await_orphans(mut end: End) -> End {
-    let (killed, saved) = (End::Signalled(Signal::TERM.as_raw()), End::Exited(checkpoint::EXIT_CODE.into()));
+    let killed = End::Signalled(Signal::TERM.as_raw());
+    let saved = End::Exited(checkpoint::EXIT_CODE.into());
     loop {
         match wait(WaitOptions::empty()) {
             Ok(Some((_, status))) if end == killed && End::of(status) == saved => end = End::of(status),

@@ -46,7 +46,8 @@ pub struct Held {
 impl Held {
     /// Inspects processes. Deleted files count if they are on the file system of the working directory and not `inputs`.
     pub fn scan(processes: impl Iterator<Item = Pid>, inputs: &BTreeSet<u64>) -> Held {
-        let (mut held, mut network) = (Held::default(), None);
+        let mut held = Held::default();
+        let mut network = None;
         for pid in processes {
             let threads = Vec::from_iter(
                 fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten().flatten(),
@@ -59,7 +60,8 @@ impl Held {
             if held.add(&thread).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
                 && is_alive(&thread)
             {
-                (held.is_incomplete, held.written_bytes) = (true, u64::MAX);
+                held.is_incomplete = true;
+                held.written_bytes = u64::MAX;
             }
             let counters = read_proc(thread.join("../../io")).unwrap_or_default();
             let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());

@@ -33,7 +33,8 @@ impl InputSpace {
     /// # Errors
     /// `inputs-too-large`.
     pub fn check<'f>(&self, inputs: impl Iterator<Item = &'f InputFile>) -> Result<(), Stop> {
-        let (bytes, bytes_max) = (inputs.map(disk_bytes).fold(0, u64::saturating_add), self.bytes_max);
+        let bytes = inputs.map(disk_bytes).fold(0, u64::saturating_add);
+        let bytes_max = self.bytes_max;
         if bytes <= bytes_max {
             return Ok(());
         }

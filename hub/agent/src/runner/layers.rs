@@ -45,7 +45,9 @@ pub(super) fn main(layer_count: usize) -> i32 {
 
 /// Returns where a path leads for a process whose root directory is `root`. The result has no links below that.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
-    let (mut inside, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
+    let mut inside = PathBuf::new();
+    let mut rest = path.to_owned();
+    let mut links = 0;
     while let Some(first) = rest.components().next() {
         let mut next = PathBuf::new();
         match first {
@@ -114,7 +116,8 @@ fn is_folder(path: &Path) -> bool {
 }
 
 fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io::Result<()> {
-    let (kind, target) = (entry.header().entry_type(), entry.link_name()?.unwrap_or_default().into_owned());
+    let kind = entry.header().entry_type();
+    let target = entry.link_name()?.unwrap_or_default().into_owned();
     if kind.is_dir() && is_folder(path) {
         return Ok(());
     }
@@ -174,8 +177,8 @@ mod tests {
     /// Each word is a file, a symbolic link `PATH>TARGET`, or a hard link `PATH=TARGET`.
     fn layer(entries: &str) -> Vec<u8> {
         let header = |entry: &str| {
-            let ((path, target), mut header) =
-                (entry.split_once(['>', '=']).unwrap_or((entry, "")), tar::Header::new_old());
+            let (path, target) = entry.split_once(['>', '=']).unwrap_or((entry, ""));
+            let mut header = tar::Header::new_old();
             header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
             header.set_link_name_literal(target).expect("a short name");
             header.set_entry_type(match entry.as_bytes().get(path.len()) {
@@ -215,7 +218,8 @@ mod tests {
     #[test]
     fn nothing_outside_the_root_is_touched_even_without_a_sandbox() {
         let base = tempfile::tempdir().expect("a directory");
-        let (root, outside) = (base.path().join("root"), base.path().join("outside"));
+        let root = base.path().join("root");
+        let outside = base.path().join("outside");
         apply(&layer("secret")[..], &outside).expect("a valid layer");
         let unpack = |entries: &str| apply(&layer(&entries.replace('@', &outside.to_string_lossy()))[..], &root);
         unpack("../outside/a @/b up>../outside up/c abs>@ abs/d file>@/e file up/.wh.secret abs/.wh..wh..opq")

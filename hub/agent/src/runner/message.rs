@@ -210,7 +210,8 @@ pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::
 pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) -> io::Result<()> {
     send(socket, order)?;
     let Some(channel) = channel else { return Ok(()) };
-    let (files, mut space) = ([channel.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let files = [channel.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     assert!(control.push(SendAncillaryMessage::ScmRights(&files)), "the buffer has room for one file");
     retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty()))?;

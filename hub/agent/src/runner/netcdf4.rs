@@ -92,7 +92,8 @@ struct Netcdf4 {
 
 impl Netcdf4 {
     fn open(input: &str) -> Result<Netcdf4, Error> {
-        let (file, file_bytes) = (open(input)?, fs::metadata(input)?.len());
+        let file = open(input)?;
+        let file_bytes = fs::metadata(input)?.len();
         let mut header = Header { dimensions: Vec::new(), variables: Vec::new(), record_bytes: 0, file_bytes };
         let mut indices = BTreeMap::new();
         let mut groups = vec![(String::new(), file.root_group()?)];
@@ -101,7 +102,9 @@ impl Netcdf4 {
             for variable in &group.variables {
                 let dimensions = variable.dimensions().iter().map(|found| {
                     *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
-                        let (name, length, record) = (found.name.clone(), found.size, found.is_unlimited);
+                        let name = found.name.clone();
+                        let length = found.size;
+                        let record = found.is_unlimited;
                         header.dimensions.push(Dimension { name, length, record });
                         header.dimensions.len() - 1
                     })
@@ -109,8 +112,10 @@ impl Netcdf4 {
                 let attributes = variable.attributes().iter();
                 let attributes =
                     attributes.filter_map(|found| Some((found.name.clone(), attribute_value(&found.value)?)));
-                let (name, kind) = (format!("{prefix}{}", variable.name), kind(variable.dtype()));
-                let (dimensions, attributes) = (dimensions.collect(), attributes.collect());
+                let name = format!("{prefix}{}", variable.name);
+                let kind = kind(variable.dtype());
+                let dimensions = dimensions.collect();
+                let attributes = attributes.collect();
                 header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
             }
         }
@@ -128,9 +133,11 @@ impl Dataset for Netcdf4 {
             vec![NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 }; variable.dimensions.len()];
         let mut shape = self.header.shape(variable);
         if let Some((axis, Range { start, end })) = slab {
-            (selections[axis], shape[axis]) = (NcSliceInfoElem::Slice { start, end, step: 1 }, end - start);
+            selections[axis] = NcSliceInfoElem::Slice { start, end, step: 1 };
+            shape[axis] = end - start;
         }
-        let (path, slice) = (&variable.name, NcSliceInfo { selections });
+        let path = &variable.name;
+        let slice = NcSliceInfo { selections };
         macro_rules! read {
             ($number:ty) => {{
                 let values = match shape.is_empty() {

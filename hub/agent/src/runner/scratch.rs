@@ -186,7 +186,8 @@ impl Scratch {
     /// # Errors
     /// Fails with `out-of-memory` if the shard has not reserved enough to process it, or see [`Scratch::open`].
     pub fn read_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, Fault> {
-        let (bytes, limit) = (range.end - range.start, self.read_bytes_max);
+        let bytes = range.end - range.start;
+        let limit = self.read_bytes_max;
         if bytes > limit {
             let detail = format!("`{name}` is {bytes} bytes long, which exceeds the shard's read limit of {limit}");
             return Err(Fault::new("out-of-memory", detail));

@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime};
 const LINKED_BYTES_MIN: u64 = 16 << 20;
 
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
-    let (ns, epoch) = (entry.mtime_ns?, SystemTime::UNIX_EPOCH);
+    let ns = entry.mtime_ns?;
+    let epoch = SystemTime::UNIX_EPOCH;
     let distance = Duration::from_nanos(ns.unsigned_abs());
     Some(if ns < 0 { epoch - distance } else { epoch + distance })
 }
@@ -39,7 +40,8 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
     }
     // All links share one modification time, which the first of them sets.
     let adopt = || -> io::Result<bool> {
-        let (file, found) = (File::open(path)?, fs::metadata(path)?);
+        let file = File::open(path)?;
+        let found = fs::metadata(path)?;
         match mtime(entry).filter(|wanted| found.modified().ok() != Some(*wanted)) {
             None => Ok(true),
             Some(wanted) if found.nlink() <= 2 => file.set_modified(wanted).map(|()| true),
@@ -64,7 +66,8 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
 
 fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {
     let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
-    let (mut file, mut hasher) = (File::create_new(path).map_err(unwritable)?, blake3::Hasher::new());
+    let mut file = File::create_new(path).map_err(unwritable)?;
+    let mut hasher = blake3::Hasher::new();
     fetch([entry], host)?;
     let mut buffer = Vec::new();
     for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {

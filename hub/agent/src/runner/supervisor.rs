@@ -171,11 +171,13 @@ impl Confined {
     ///
     /// A worker is idle most of the time, so it is sampled slowly unless the agent asks for more.
     fn watch(&mut self, order: &Order, agent: &UnixStream, peak_memory_bytes: &mut u64) -> io::Result<Report> {
-        let (start, limits) = (Instant::now(), self.profile.limits);
+        let start = Instant::now();
+        let limits = self.profile.limits;
         let has_shared_memory = self.profile.commands.is_some() && self.profile.isolation.has_namespaces();
         // A worker's files are checked with each sample if that is cheap, so that the call that wrote them is blamed.
         let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
-        let (mut scratch_due, mut interval) = (start + scratch_interval, INTERVAL);
+        let mut scratch_due = start + scratch_interval;
+        let mut interval = INTERVAL;
         let mut held_memory = HeldMemory::default();
         loop {
             let timeout = if order.is_worker && self.stopping.is_none() { SLOW_INTERVAL_MAX } else { interval };

@@ -120,7 +120,8 @@ impl Snapshot {
         if kind != FileType::Directory || read_only.contains(&identity.inode) {
             return Ok(Snapshot { identity, entries: None });
         }
-        let (folder, mut entries) = (open_folder(parent, name)?, BTreeMap::new());
+        let folder = open_folder(parent, name)?;
+        let mut entries = BTreeMap::new();
         for name in names(&folder)? {
             let name = name?;
             let entry = Snapshot::take(folder.as_fd(), name.as_ref(), read_only)?;

@@ -110,8 +110,9 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
 /// Returns the size of everything below `folders` except the files and directories with these inode numbers, or
 /// `u64::MAX` if a task has made that impossible to measure.
 pub fn disk_bytes(folders: &[impl AsRef<Path>], excluded: &BTreeSet<u64>) -> u64 {
-    let (mut folders, mut bytes, mut count) =
-        (Vec::from_iter(folders.iter().map(|folder| PathBuf::from(folder.as_ref()))), 0u64, 0);
+    let mut folders = Vec::from_iter(folders.iter().map(|folder| PathBuf::from(folder.as_ref())));
+    let mut bytes = 0u64;
+    let mut count = 0;
     let mut linked = BTreeSet::new();
     while let Some(folder) = folders.pop() {
         let entries = match fs::read_dir(folder) {

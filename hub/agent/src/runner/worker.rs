@@ -59,7 +59,8 @@ impl Worker {
         let (channel, theirs) = pair.map_err(|error| unavailable(format!("cannot create a socket: {error}")))?;
         let order = Order { action: Action::Exec(program), input_bytes: 0, is_worker: true };
         message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
-        let (usage, attended) = (Usage::default(), Instant::now());
+        let usage = Usage::default();
+        let attended = Instant::now();
         let measure_at = attended + sample_interval(Duration::ZERO);
         Ok(Worker {
             runner,
@@ -188,7 +189,8 @@ impl Worker {
                 usage
             }
             Status::Ended(report) => {
-                (self.end, self.is_interrupted) = (Some(report.end), report.is_interrupted);
+                self.end = Some(report.end);
+                self.is_interrupted = report.is_interrupted;
                 Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes }
             }
         };

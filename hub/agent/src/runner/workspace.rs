@@ -164,7 +164,8 @@ impl Workspace {
         host: &mut dyn Host,
     ) -> Result<Identity, Stop> {
         host.progress(0, 1)?;
-        let (path, incoming) = (input.path(), self.path.join(INCOMING));
+        let path = input.path();
+        let incoming = self.path.join(INCOMING);
         let is_writable = |folder: &str| writable_folders.is_none_or(|folders| folders.contains(folder));
         let folder = self.create_folders(parents(path), is_writable).map_err(unwritable)?;
         match &input.entry.kind {

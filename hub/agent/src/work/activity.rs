@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn throttle_allows_a_few_lines_per_interval() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
         let allowed = [0, 1, 2, 59, 60, 61, 62].map(|second| throttle.allows(2, start + Duration::from_secs(second)));
         assert_eq!(allowed, [true, true, false, false, true, true, false]);
     }

@@ -132,7 +132,8 @@ impl Work {
         if assign.task.is_some() && self.shutdown.has_begun() {
             return Some(handed_back(SHUTTING_DOWN));
         }
-        let (lease, now) = (assign.lease, Instant::now());
+        let lease = assign.lease;
+        let now = Instant::now();
         let is_waiting = self.queue.waiting().next().is_some() || !self.queue.free().covers(assign.resources);
         let prefetch = Prefetch::start(&assign, is_waiting, executor.clone(), &self.blobs, &self.pool);
         let hand_back_at = assign.hand_back_after.and_then(|time| now.checked_add(Duration::from_millis(time.0)));

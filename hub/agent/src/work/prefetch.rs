@@ -23,7 +23,9 @@ impl Prefetch {
         pool: &Pool,
     ) -> Option<Prefetch> {
         let access = assign.blobs.as_ref().filter(|access| is_waiting || access.read.len() > 1)?;
-        let (cancelled, payload, lease) = (Arc::<AtomicBool>::default(), assign.payload.clone(), assign.lease);
+        let cancelled = Arc::<AtomicBool>::default();
+        let payload = assign.payload.clone();
+        let lease = assign.lease;
         let mut blobs = ShardBlobs::new(blobs.clone(), access.clone())
             .of_job(assign.project, lease.job)
             .cancelled_by(cancelled.clone());

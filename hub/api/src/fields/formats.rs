@@ -95,7 +95,8 @@ fn up_to(max: u64) -> String {
     let mut forms: Vec<String> = (1..digits.len()).map(|length| format!("[1-9]{}", any(length - 1))).collect();
     for (at, digit) in digits.char_indices() {
         // Numbers that share the first `at` digits with `max` and continue with a smaller digit.
-        let (lowest, below) = (if at == 0 { '1' } else { '0' }, char::from(digit as u8 - 1));
+        let lowest = if at == 0 { '1' } else { '0' };
+        let below = char::from(digit as u8 - 1);
         if below >= lowest {
             forms.push(format!("{}[{lowest}-{below}]{}", &digits[..at], any(digits.len() - at - 1)));
         }

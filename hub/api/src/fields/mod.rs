@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn utoipa_preserves_every_schema_keyword() {
         fn check<R: Request + utoipa::PartialSchema>() {
-            let (mut expected, actual) = (R::describe().schema(), serde_json::json!(R::schema()));
+            let mut expected = R::describe().schema();
+            let actual = serde_json::json!(R::schema());
             expected["description"] = actual["description"].clone();
             assert_eq!(actual, expected);
         }

@@ -23,7 +23,8 @@ fn first_step(failure: Failure) -> Suggestion {
         demand: Arc::new(Requirements { mem_bytes_min: 448 << 20, ..Requirements::default() }.into()),
     };
     let mut job = JobRecord::default();
-    (job.error, job.stages) = (Some(failure), vec![stage]);
+    job.error = Some(failure);
+    job.stages = vec![stage];
     of_job(JobId(5), &job, &forge_adapters::Registry).remove(0)
 }
 

@@ -26,7 +26,8 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
         let pair = given.iter_mut().find(|(key, _)| key.rsplit('.').next() == Some(name));
         match error.code.as_str() {
             "unknown-field" => {
-                let (pair, names) = (pair?, keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>());
+                let pair = pair?;
+                let names = keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>();
                 let is_namesake = |key: &&str| key.rsplit('.').next().is_some_and(|end| end.eq_ignore_ascii_case(name));
                 let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(pair.0, &names));
                 pair.0 = meant.filter(|meant| *meant != pair.0)?;
@@ -68,7 +69,8 @@ struct Key<'k> {
 
 fn add_keys<'k>(fields: &'k [Field], at: &str, prefix: &str, keys: &mut Vec<Key<'k>>) {
     for field in fields {
-        let (pointer, name) = (format!("{at}/{}", field.name), format!("{prefix}{}", field.name));
+        let pointer = format!("{at}/{}", field.name);
+        let name = format!("{prefix}{}", field.name);
         match &field.value {
             Type::Object(inner) => add_keys(inner, &pointer, &format!("{name}."), keys),
             Type::Variants => {}
@@ -118,7 +120,8 @@ mod tests {
     #[test]
     fn encoder_option_in_the_wrong_object_is_corrected() {
         let kind = spec_arguments::describe("ffmpeg").expect("a built-in kind");
-        let (pointer, code) = ("#/spec/video/bitrate".into(), "unknown-field".into());
+        let pointer = "#/spec/video/bitrate".into();
+        let code = "unknown-field".into();
         let errors = [FieldError { pointer, code, detail: String::new() }];
         assert_eq!(corrected(&kind, &["video.bitrate=200k".into()], &errors).expect("a correction"), ["bitrate=200k"]);
     }

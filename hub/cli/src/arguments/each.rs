@@ -32,7 +32,8 @@ impl Each {
         if let Some((name, values)) = text.split_once('=').filter(|_| !Path::new(text).is_file()) {
             return parameter(name.into(), values).map_err(invalid);
         }
-        let (source, csv) = (if text == "-" { "stdin" } else { text }, read(text).map_err(invalid)?);
+        let source = if text == "-" { "stdin" } else { text };
+        let csv = read(text).map_err(invalid)?;
         Each::of_csv(source.into(), csv)
     }
 
@@ -147,7 +148,8 @@ impl Range {
             let too_long = |_| (format!("`{number}` has too many digits"), "list the values instead".to_owned());
             format!("{whole}{fraction:0<decimals$}").parse::<i64>().map_err(too_long)
         };
-        let (from, to) = (scaled(&numbers[0])?, scaled(&numbers[1])?);
+        let from = scaled(&numbers[0])?;
+        let to = scaled(&numbers[1])?;
         let step = match numbers.get(2) {
             Some(step) => scaled(step)?,
             None if decimals == 0 => 1,
@@ -188,7 +190,8 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     let text = if text == "/" { "" } else { text.trim_end_matches('/') };
     let pattern = if path.is_dir() { format!("{}/*", glob::Pattern::escape(text)) } else { text.to_owned() };
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
-    let (mut paths, mut has_folders) = (Vec::new(), false);
+    let mut paths = Vec::new();
+    let mut has_folders = false;
     for found in glob::glob_with(&pattern, options).map_err(|error| error.to_string())? {
         let found = found.map_err(|error| error.to_string())?;
         if if wants_folders { found.is_dir() } else { found.is_file() } {

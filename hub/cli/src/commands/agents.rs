@@ -327,10 +327,12 @@ fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> S
 }
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
+    let client = &session.client;
+    let format = session.global.output;
     match verb {
         Verb::List { state, trust_level, slow, enrolment, limit } => {
-            let (slow, enrolment) = (slow.then(|| "true".into()), enrolment.map(|id| id.to_string()));
+            let slow = slow.then(|| "true".into());
+            let enrolment = enrolment.map(|id| id.to_string());
             let filters = [("state", state), ("trust_level", trust_level), ("slow", slow), ("enrolment", enrolment)];
             session.print_list(&path("/v1/agents", &filters), limit, LIST_COLUMNS).await
         }

@@ -84,10 +84,12 @@ Examples:
 
 /// Describes a backup, followed by `fields` in JSON and by `lines` otherwise.
 fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, String)]) -> Result<(), Failure> {
-    let (mut blobs, mut blob_bytes) = (0, 0);
+    let mut blobs = 0;
+    let mut blob_bytes = 0;
     for object in backup.objects()? {
         if let Object { is_blob: true, bytes, .. } = object? {
-            (blobs, blob_bytes) = (blobs + 1, blob_bytes + bytes);
+            blobs += 1;
+            blob_bytes += bytes;
         }
     }
     let Manifest { cluster, node, time, last_index, head, damaged, .. } = &backup.manifest;

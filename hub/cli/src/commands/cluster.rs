@@ -224,7 +224,8 @@ fn is_local_only(token: &Token) -> bool {
 /// Removes a node, and returns once it is safe to delete its data.
 async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeRemoval>, Failure> {
     let url = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force.then(|| "true".into()))]);
-    let (client, mut progress) = (&session.client, Progress::new(session.global.output));
+    let client = &session.client;
+    let mut progress = Progress::new(session.global.output);
     let look = async || {
         client
             .json::<Cluster>(Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster?consistency=local") })

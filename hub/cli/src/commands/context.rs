@@ -82,7 +82,8 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             }
             let absolute = |path: &String| std::path::absolute(path).unwrap_or_else(|_| path.into());
             let ca = global.ca.as_ref().filter(|c| !c.is_empty()).map(absolute);
-            let (urls, key) = (global.url.clone(), global.key.clone());
+            let urls = global.url.clone();
+            let key = global.key.clone();
             let replaced = contexts.contexts.get(&name).filter(|old| (&old.urls, &old.key) != (&urls, &key));
             let replaced = replaced.map(|old| format!("context {name} ({}) and its key", old.urls.join(", ")));
             if let Some(replaced) = &replaced {

@@ -28,7 +28,8 @@ pub struct Options {
 }
 
 pub async fn run(session: &Session, options: &Options) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
+    let client = &session.client;
+    let format = session.global.output;
     let page = match options.id.as_deref() {
         None => None,
         Some(id) if ids::is_sweep(id) => Some(format!("sweeps/{id}")),

@@ -54,7 +54,8 @@ pub async fn jobs_and_sweeps(session: &Session, names: Vec<String>, with_inputs:
 
 /// Deletes jobs and, `with_inputs`, those of their inputs that nothing else holds.
 pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
+    let client = &session.client;
+    let format = session.global.output;
     let mut jobs: Vec<Body<Job>> = Vec::new();
     for name in names {
         let id = ids::JOB.find(client, name).await?;
@@ -64,7 +65,8 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
         }
     }
     if let Some([one, other]) = jobs.windows(2).find(|pair| pair[0].project != pair[1].project) {
-        let (one, other) = (&one.id, &other.id);
+        let one = &one.id;
+        let other = &other.id;
         return Err(Failure::usage(format!("{one} and {other} belong to different projects; delete them separately")));
     }
     // An operator can name any project's job, and its inputs are blobs of that project.

@@ -40,7 +40,8 @@ mod tests {
     fn pages() -> Vec<(String, Command)> {
         let mut root = command();
         root.build();
-        let (mut pending, mut pages) = (vec![("forge".to_owned(), root)], Vec::new());
+        let mut pending = vec![("forge".to_owned(), root)];
+        let mut pages = Vec::new();
         while let Some((path, command)) = pending.pop() {
             let verbs = command.get_subcommands().filter(|verb| verb.get_name() != "help" && !verb.is_hide_set());
             pending.extend(verbs.map(|verb| (format!("{path} {}", verb.get_name()), verb.clone())));

@@ -34,7 +34,9 @@ pub struct Invite {
 }
 
 pub async fn invite(session: &Session, Invite { name, project, .. }: Invite) -> CommandResult {
-    let (client, format, (_, context)) = (&session.client, session.global.output, contexts::resolve(&session.global)?);
+    let client = &session.client;
+    let format = session.global.output;
+    let (_, context) = contexts::resolve(&session.global)?;
     let project = project.or(session.global.in_project.clone()).or(context.project.clone());
     let id = ids::PROJECT.find(client, project.as_deref().unwrap_or(DEFAULT_PROJECT)).await?;
     let project: Project = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
@@ -65,12 +67,14 @@ pub async fn invite(session: &Session, Invite { name, project, .. }: Invite) -> 
 }
 
 pub async fn join(global: Global, invitation: &str) -> CommandResult {
-    let (mut context, format) = (Invitation::decode(invitation)?.into_context()?, global.output);
+    let mut context = Invitation::decode(invitation)?.into_context()?;
+    let format = global.output;
     let base = global.context.clone().unwrap_or(TEAM.into());
     let session = Session::new(&context, global)?;
     context.project =
         session.client.list::<Project>("/v1/projects", 1).await?.data.pop().map(|project| project.name.clone());
-    let (name, url) = (Contexts::add(&base, context)?, session.client.current_node());
+    let name = Contexts::add(&base, context)?;
+    let url = session.client.current_node();
     match format.is_json() {
         true => output::json(&json!({"context": name, "url": url})),
         false => output::note(format, &format!("joined {url}; saved as context \"{name}\"")),

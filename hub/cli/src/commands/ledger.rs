@@ -74,7 +74,8 @@ fn main_account(text: &str) -> String {
 }
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
+    let client = &session.client;
+    let format = session.global.output;
     match verb {
         Verb::Balance { all } => {
             let path = path("/v1/ledger/accounts", &[("all", all.then(|| "true".into()))]);

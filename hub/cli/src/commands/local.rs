@@ -182,7 +182,8 @@ async fn dev_context(chosen: Option<&str>) -> Result<String, Failure> {
                 .with_fix("choose another name with `forge dev --context NAME`")),
         };
     }
-    let (mut name, mut number) = (DEV_CONTEXT.to_owned(), 1);
+    let mut name = DEV_CONTEXT.to_owned();
+    let mut number = 1;
     while is_taken(&contexts, &name).await {
         number += 1;
         name = format!("{DEV_CONTEXT}-{number}");
@@ -262,10 +263,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             Ok(0)
         }
         HubVerb::Start { data, addresses } => {
-            let (data, mut flags) = (
-                data.map_or_else(crate::local::team::default_directory, Ok)?,
-                RunFlags { addresses, ..RunFlags::default() },
-            );
+            let data = data.map_or_else(crate::local::team::default_directory, Ok)?;
+            let mut flags = RunFlags { addresses, ..RunFlags::default() };
             block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
             block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, true))?
         }
@@ -304,7 +303,8 @@ pub(super) fn run_command(data: &Path) -> String {
 fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     let file = NodeFile::load(data).map_err(anyhow::Error::from)?;
     let host = file.addresses().map_err(anyhow::Error::from)?.rest;
-    let (name, directory) = (output::shell_word(name), data.to_string_lossy());
+    let name = output::shell_word(name);
+    let directory = data.to_string_lossy();
     let of = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
     let url = match file.plain_rest {
         true => output::shell_word(&format!("http://{host}")).into_owned(),

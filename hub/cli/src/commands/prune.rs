@@ -69,7 +69,8 @@ fn describe(prunable: &Prunable) -> String {
 
 /// Returns the status once the node has carried out all pruning that is in the log.
 async fn wait_until_pruned(session: &Session, before: Option<Timestamp>) -> Result<Pruning, Failure> {
-    let (path, started) = (path(PATH, &[("before", before.map(|time| time.to_string()))]), Instant::now());
+    let path = path(PATH, &[("before", before.map(|time| time.to_string()))]);
+    let started = Instant::now();
     loop {
         let status: Body<Pruning> = session.client.json(Request::get(path.as_str())).await?;
         if !status.pending {
@@ -97,7 +98,8 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let checked = file.clone();
     let report = tokio::task::spawn_blocking(move || offline::check(&checked, None));
     let report = report.await.context("verifying the export")??;
-    let (start, end) = (report.start.events + 1, report.world.head.events);
+    let start = report.start.events + 1;
+    let end = report.world.head.events;
     let reason = match report.fault {
         Some(fault) => format!("failed verification at event {}: {}", fault.index, fault.detail),
         None if (start, end) != (first, last) => format!("has events {start} to {end} instead of {first} to {last}"),

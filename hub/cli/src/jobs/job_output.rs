@@ -254,7 +254,8 @@ fn dependencies(view: &View, accepts_failure: bool) -> String {
 
 /// Joins `words` into lines of at most [`WIDTH`] characters.
 fn wrapped(words: &[String]) -> String {
-    let (mut lines, mut length) = (String::new(), 0);
+    let mut lines = String::new();
+    let mut length = 0;
     for word in words {
         let chars = word.chars().count() + 1;
         if length > 0 {
@@ -344,7 +345,8 @@ mod tests {
         let now = at("2026-12-20T12:00:12Z");
         assert_eq!(shards(&job), "44/71 done, 4 running");
         assert_eq!((elapsed(&job, now), outcome(&job)), ("12 s (ETA 9 s)".into(), "ETA 9 s".into()));
-        (job.state, job.ended_at) = (JobState::Succeeded, Some("2026-12-20T12:00:05Z".into()));
+        job.state = JobState::Succeeded;
+        job.ended_at = Some("2026-12-20T12:00:05Z".into());
         assert_eq!(elapsed(&job, now), "5.0 s");
     }
 

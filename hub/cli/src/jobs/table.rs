@@ -24,7 +24,8 @@ impl<R> Printer<R> {
 
     /// Returns the lines of the next rows. The first call adds the heading.
     pub fn lines(&mut self, rows: &[R]) -> String {
-        let (table, needs_heading) = (&self.table, std::mem::take(&mut self.needs_heading));
+        let table = &self.table;
+        let needs_heading = std::mem::take(&mut self.needs_heading);
         let text = |cell| match cell {
             Some(Cell::State(state)) => output::state_with_symbol(state),
             cell => cell.map_or_else(|| NONE.into(), Cell::readable),
@@ -51,7 +52,8 @@ mod tests {
 
     fn lines(format: Format) -> String {
         let column = |source, name: &str| TaskColumn { source, name: name.into(), numeric: false };
-        let (params, fields) = (ColumnSource::Params, ColumnSource::Fields);
+        let params = ColumnSource::Params;
+        let fields = ColumnSource::Fields;
         let own = vec![column(params, "state"), column(params, "n"), column(fields, "n"), column(fields, "\u{1b}[2J")];
         let summary = TaskSummary { columns: own, ..TaskSummary::default() };
         let object = |value: Value| value.as_object().cloned().unwrap_or_default();

@@ -28,7 +28,8 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
         finished = until_finished(session, &mut jobs) => finished?,
     }
     let codes: Vec<u8> = jobs.iter().filter_map(|job| exit_of_state(job.state)).collect();
-    let (active, total) = (jobs.len() - codes.len(), counted(jobs.len() as u64, "job"));
+    let active = jobs.len() - codes.len();
+    let total = counted(jobs.len() as u64, "job");
     let as_of_index = jobs.iter().map(|job| job.updated_index).max().unwrap_or_default();
     job_output::print_list(session, &Page { data: jobs, next_page_token: None, as_of_index });
     if active > 0 {

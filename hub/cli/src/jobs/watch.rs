@@ -56,7 +56,8 @@ fn shortened(data: &Value) -> Value {
 /// Prints an event as one line.
 pub fn print_event(format: Format, event: &Body<CloudEvent>) {
     let CloudEvent { id, time, subject, data, .. } = &**event;
-    let (name, subject) = (event.name(), text(subject));
+    let name = event.name();
+    let subject = text(subject);
     let line = match format {
         Format::Json | Format::Ndjson => return output::json(event),
         Format::Id => id.clone(),

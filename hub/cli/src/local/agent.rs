@@ -179,7 +179,8 @@ pub fn data_directory(chosen: Option<PathBuf>) -> Result<(PathBuf, Option<TempDi
 pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
     // An agent has nothing to reload.
     drop(super::signal::hangups()?);
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(futures::stream::poll_fn(move |context| match terminate.poll_recv(context) {
         std::task::Poll::Pending => interrupt.poll_recv(context),
         ready => ready,

@@ -229,7 +229,8 @@ async fn start_agents(
         // One agent offers the whole machine to commands. With several, tasks would be promised the same cores and memory.
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
-            let (projects, unconfined) = (vec![project.into()], options.allow_unconfined);
+            let projects = vec![project.into()];
+            let unconfined = options.allow_unconfined;
             config.commands = CommandConsent { projects, network: true, unconfined, ..CommandConsent::default() };
             config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;

@@ -165,7 +165,8 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
     match join {
         None => {
             let founded = init::found(data, cluster_name, settings).await?;
-            let (node, cluster) = (founded.node.to_string(), Some(founded.cluster.to_string()));
+            let node = founded.node.to_string();
+            let cluster = Some(founded.cluster.to_string());
             Ok(Initialized {
                 node,
                 cluster,

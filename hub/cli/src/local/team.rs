@@ -69,7 +69,8 @@ pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> 
     let read = |name| {
         std::fs::read_to_string(data.join(name)).with_context(|| format!("reading {name} in {}", data.display()))
     };
-    let (urls, ca_pem) = (vec![url], read(CA_FILE)?);
+    let urls = vec![url];
+    let ca_pem = read(CA_FILE)?;
     let config = forge_client::Config {
         nodes: urls.clone(),
         ca_pem: Some(ca_pem.clone().into()),

@@ -87,7 +87,8 @@ impl Bucket {
                 .unwrap_or_default()
                 .trim_start_matches('/')
                 .to_owned();
-            let (store, name) = (self.store.clone(), format!("{}/{below}", self.url).trim_end_matches('/').to_owned());
+            let store = self.store.clone();
+            let name = format!("{}/{below}", self.url).trim_end_matches('/').to_owned();
             let version = e_tag.as_ref().map(|tag| format!("{name} {tag} {}", last_modified.timestamp()));
             let open = async move || {
                 Ok(store.get_opts(&location, GetOptions::new().with_if_match(e_tag)).await?.into_stream())
@@ -129,7 +130,8 @@ impl Bucket {
         let upload = async {
             let key = Key::parse(format!("{}/{name}", self.key))?;
             if !may_replace && self.find(&key).await?.is_some() {
-                let (mut parts, mut existing) = (self.store.get(&key).await?.into_stream(), blake3::Hasher::new());
+                let mut parts = self.store.get(&key).await?.into_stream();
+                let mut existing = blake3::Hasher::new();
                 while let Some(part) = parts.try_next().await? {
                     existing.update(&part);
                 }

@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn files_of_one_job_do_not_evict_each_other() {
         let folder = tempfile::tempdir().expect("create a temporary directory");
-        let (digests, blob) = (Digests(folder.path().into()), |bytes| Slice { bytes, ..Slice::default() });
+        let digests = Digests(folder.path().into());
+        let blob = |bytes| Slice { bytes, ..Slice::default() };
         (0..1000).for_each(|n| digests.remember(&n.to_string(), blob(n)));
         assert!(fs::read_dir(&folder).expect("list the cache").count() < 1000, "no two files share a set");
         let forgotten = Vec::from_iter((0..=1000).filter(|n| digests.recall(&n.to_string()) != Some(blob(*n))));

@@ -104,8 +104,10 @@ impl RemoteFile {
 
     /// The inner error is about the contents, so another try would have it too.
     async fn try_download(&self, path: &Path, received: &AtomicU64) -> anyhow::Result<anyhow::Result<Slice>> {
-        let (mut parts, mut file) = ((self.open)().await?, File::create(path)?);
-        let (mut blake3, mut sha256) = (blake3::Hasher::new(), self.sha256.as_ref().map(|_| Sha256::new()));
+        let mut parts = (self.open)().await?;
+        let mut file = File::create(path)?;
+        let mut blake3 = blake3::Hasher::new();
+        let mut sha256 = self.sha256.as_ref().map(|_| Sha256::new());
         while let Some(part) = parts.try_next().await? {
             if blake3.update(&part).count() > BLOB_BYTES_MAX {
                 return Ok(Err(anyhow!("it exceeds {}", bytes(BLOB_BYTES_MAX))));
@@ -165,15 +167,18 @@ pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Re
     if !needed.is_empty() {
         output::note(session.global.output, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
     }
-    let (received, sent) = (AtomicU64::new(0), Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default())));
+    let received = AtomicU64::new(0);
+    let sent = Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default()));
     let copies =
         stream::iter(&needed).map(async |at| (*at, files[*at].copy(session, &received, sent[*at].clone()).await));
-    let (mut copies, mut progress, mut done) =
-        (copies.buffer_unordered(TRANSFERS_MAX), Progress::new(session.global.output), 0);
+    let mut copies = copies.buffer_unordered(TRANSFERS_MAX);
+    let mut progress = Progress::new(session.global.output);
+    let mut done = 0;
     while done < needed.len() {
         if let Ok(Some((at, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {
             progress.clear();
-            (blobs[at], done) = (Some(copied?), done + 1);
+            blobs[at] = Some(copied?);
+            done += 1;
         } else if std::io::stderr().is_terminal() {
             let sent = sent.iter().map(|sent| sent.load(Ordering::Relaxed)).sum();
             let line = format!("downloaded {}, uploaded {}", bytes(received.load(Ordering::Relaxed)), bytes(sent));

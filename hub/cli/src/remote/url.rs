@@ -53,7 +53,8 @@ pub async fn files(url: &str) -> Result<Vec<(String, RemoteFile)>, Failure> {
 
 /// Returns a file on a web server without sending a request. `name` is for messages.
 pub fn web_file(url: &str, name: &str, version: Option<String>) -> Result<RemoteFile, Failure> {
-    let (client, url) = (client(url)?, url.to_owned());
+    let client = client(url)?;
+    let url = url.to_owned();
     Ok(RemoteFile::new(name.into(), version, async move || {
         let response = client.get(url).send().await.and_then(reqwest::Response::error_for_status);
         Ok(response.map_err(Error::without_url)?.bytes_stream().map_err(Error::without_url))

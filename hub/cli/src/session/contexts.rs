@@ -120,7 +120,8 @@ impl Contexts {
 
     /// Adds a context as `base`, or as `base-2` and so on if that has another key, and switches to it. Returns its name.
     pub fn add(base: &str, context: Context) -> Result<String, Failure> {
-        let (mut name, mut number) = (base.to_owned(), 1);
+        let mut name = base.to_owned();
+        let mut number = 1;
         Contexts::change(|contexts| {
             while contexts.contexts.get(&name).is_some_and(|known| known.key != context.key) {
                 number += 1;
@@ -188,7 +189,8 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
     if !urls.is_empty() {
         // These URLs may belong to a different cluster than the discovered ones.
-        (context.urls, context.discovered) = (urls, Vec::new());
+        context.urls = urls;
+        context.discovered = Vec::new();
     }
     if context.urls.is_empty() {
         context.urls.push(DEFAULT_URL.into());

@@ -55,7 +55,8 @@ impl Resource {
         if text.strip_prefix(self.letter).is_some_and(|number| number.parse::<u64>().is_ok()) {
             return Ok(text.into());
         }
-        let (name, is_job) = (self.name, self.name == JOB.name);
+        let name = self.name;
+        let is_job = self.name == JOB.name;
         // An unset shell variable would otherwise match everything.
         if text.trim().is_empty() {
             return Err(Failure::usage(format!("the {name}'s name or ID is empty")));

@@ -28,7 +28,8 @@ impl Session {
     /// # Errors
     /// Fails if a URL is invalid or the CA file cannot be loaded.
     pub fn new(context: &Context, global: Global) -> Result<Session, Failure> {
-        let (nodes, notices) = (context.nodes(), Arc::new(Notices::new(global.output, global.verbose)));
+        let nodes = context.nodes();
+        let notices = Arc::new(Notices::new(global.output, global.verbose));
         let ca = context.ca.as_ref().map(|path| {
             std::fs::read(path).map_err(|e| {
                 Failure::usage(format!("failed to read CA file {}: {e}", path.display())).with_fix(

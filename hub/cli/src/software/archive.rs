@@ -55,7 +55,8 @@ struct Archive {
 
 impl Archive {
     fn open(path: &Path, temporary: &Path) -> Result<Archive> {
-        let (mut path, mut magic) = (path.canonicalize()?, [0; 2]);
+        let mut path = path.canonicalize()?;
+        let mut magic = [0; 2];
         File::open(&path)?.read_exact_at(&mut magic, 0)?;
         if magic == [0x1f, 0x8b] {
             let compressed = File::open(std::mem::replace(&mut path, temporary.join("image.tar")))?;
@@ -65,11 +66,12 @@ impl Archive {
                 "it is too large to decompress here"
             );
         }
-        let (mut members, mut links) = (BTreeMap::new(), Vec::new());
+        let mut members = BTreeMap::new();
+        let mut links = Vec::new();
         for entry in tar::Archive::new(File::open(&path)?).entries_with_seek()? {
             let entry = entry.context("it is not a tar file")?;
-            let (name, start) =
-                (entry.path()?.to_string_lossy().trim_start_matches("./").to_owned(), entry.raw_file_position());
+            let name = entry.path()?.to_string_lossy().trim_start_matches("./").to_owned();
+            let start = entry.raw_file_position();
             match entry.link_name()? {
                 // Docker stores a layer that occurs twice as a link.
                 Some(target) => {

@@ -71,7 +71,8 @@ pub async fn find(given: &[String], architecture: &str) -> Result<Found, Failure
         Some(urls) => urls,
         None => solve(given, architecture).await?,
     };
-    let (mut list, mut archives) = (String::from("@EXPLICIT\n"), Vec::new());
+    let mut list = String::from("@EXPLICIT\n");
+    let mut archives = Vec::new();
     for line in &urls {
         let (url, fragment) = line.split_at(line.find('#').unwrap_or(line.len()));
         let name = without_credentials(url);
@@ -126,7 +127,8 @@ async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Fail
         Failure::usage("`--conda` needs micromamba, which is not on the PATH")
             .with_fix("install it (https://mamba.readthedocs.io), or pass a file from `conda list --explicit`")
     })?;
-    let (folder, mut command) = (private_folder()?, tokio::process::Command::new(program));
+    let folder = private_folder()?;
+    let mut command = tokio::process::Command::new(program);
     command
         .args(["create", "--dry-run", "--json", "--yes", "--platform", platform(architecture), "--prefix"])
         .arg(folder.path().join("env"));

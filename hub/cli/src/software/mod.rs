@@ -115,7 +115,8 @@ impl SoftwareOptions {
             )));
         }
         let archives = remote::copy_all(session, &found.archives, noun).await?.iter().map(|blob| blob.digest).collect();
-        let (config, file) = (Digest::of(&found.config), if self.image.is_some() { "image.json" } else { "conda.txt" });
+        let config = Digest::of(&found.config);
+        let file = if self.image.is_some() { "image.json" } else { "conda.txt" };
         session.client.put_bytes(&config, Some(file), found.config.into()).await?;
         let name = forge_api::text::clean(&found.name, NAME_BYTES_MAX);
         Ok(Some((field, Software { name, architecture: found.architecture, config, archives })))

@@ -17,7 +17,8 @@ pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
                 .with_fix("name an image such as quay.io/biocontainers/samtools:1.21, or an archive")
         })?;
     let protocol = if image.starts_with("http://") { ClientProtocol::Http } else { ClientProtocol::Https };
-    let (registry, mut found) = (reference.registry(), pull(&reference, architecture, protocol).await);
+    let registry = reference.registry();
+    let mut found = pull(&reference, architecture, protocol).await;
     // Docker, too, accepts a registry without TLS on this machine.
     let is_unreachable =
         |error: &anyhow::Error| matches!(error.downcast_ref(), Some(OciDistributionError::RequestError(_)));
@@ -51,7 +52,9 @@ async fn pull(reference: &Reference, architecture: &str, protocol: ClientProtoco
     })?;
     let (manifest, digest, config) = client.pull_manifest_and_config(reference, &credentials(reference)).await?;
     let layer = |layer: OciDescriptor| {
-        let (client, reference, digest) = (client.clone(), reference.clone(), layer.digest.clone());
+        let client = client.clone();
+        let reference = reference.clone();
+        let digest = layer.digest.clone();
         // Only the digest is passed on, because a descriptor can name other servers.
         let open = async move || Ok(client.pull_blob_stream(&reference, digest.as_str()).await?);
         RemoteFile::new(format!("layer {}", layer.digest), None, open).with_sha256(layer.digest.strip_prefix("sha256:"))

@@ -45,7 +45,8 @@ impl fmt::Display for Combination {
 /// # Errors
 /// A usage error if an axis is invalid, a field is varied twice, or there are more than [`SIZE_MAX`] combinations.
 pub fn combinations(each: &[String]) -> Result<Vec<Combination>, Failure> {
-    let (mut axes, mut tables) = (Vec::new(), Vec::new());
+    let mut axes = Vec::new();
+    let mut tables = Vec::new();
     for text in each {
         axes.push(match Each::parse(text)? {
             Each::Inline(axis) => axis,

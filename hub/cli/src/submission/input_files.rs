@@ -28,7 +28,8 @@ const UPLOADS_MAX: usize = 4;
 /// In a list, `@DIRECTORY` and `@PATTERN` stand for their files in name order.
 pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Result<(), Failure> {
     let kind = spec_arguments::describe(kind);
-    let (mut files, mut manifests) = (BTreeSet::new(), Vec::new());
+    let mut files = BTreeSet::new();
+    let mut manifests = Vec::new();
     for spec in specs.iter_mut() {
         expand(spec)?;
         let manifest = kind.as_ref().and_then(|kind| take_long_list(kind, spec));

@@ -50,7 +50,8 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
 
     let combinations = grid::combinations(&request.each)?;
     let variations: Vec<Vec<String>> = combinations.iter().map(Combination::pairs).collect();
-    let (bodies, size) = (request.upload_each(session, &variations).await?, combinations.len());
+    let bodies = request.upload_each(session, &variations).await?;
+    let size = combinations.len();
     if bodies.iter().any(|body| body["kind"] == forge_adapters::command::KIND) {
         return Err(Failure::usage("a command runs as one job with many tasks").with_fix("use `forge run --each`"));
     }
@@ -85,9 +86,11 @@ pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
 
 /// `forge submit --each`
 pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
-    let (format, id) = (session.global.output, ids::sweep(session.client.idempotency_key()));
+    let format = session.global.output;
+    let id = ids::sweep(session.client.idempotency_key());
     let members = validate(session, request, &id).await?;
-    let (mut jobs, mut progress) = (Vec::new(), Progress::new(format));
+    let mut jobs = Vec::new();
+    let mut progress = Progress::new(format);
     let outcome = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => {
             Err(Failure::new(INTERRUPTED, "interrupted", "stopped by Ctrl-C").with_outcome_unknown(true))

@@ -52,7 +52,8 @@ pub struct Failure {
 impl Failure {
     /// Creates a failure that the CLI detected itself.
     pub fn new(exit: u8, code: &str, detail: impl Into<String>) -> Failure {
-        let (code, detail) = (code.into(), detail.into());
+        let code = code.into();
+        let detail = detail.into();
         Failure {
             exit,
             code,

@@ -241,7 +241,8 @@ pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize
 
 /// The part of [`list`] that is compiled only once.
 fn print_cells(format: Format, headings: Vec<&str>, rows: &mut dyn Iterator<Item = Vec<String>>) {
-    let (headings, cells) = (headings.into_iter(), rows.map(Vec::into_iter));
+    let headings = headings.into_iter();
+    let cells = rows.map(Vec::into_iter);
     let lines: Vec<String> = match format {
         Format::Id => cells.filter_map(|mut cells| cells.next()).collect(),
         Format::Csv => return out(&(csv::line(headings.map(str::to_lowercase)) + &join(cells, "", csv::line))),

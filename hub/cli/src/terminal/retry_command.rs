@@ -9,7 +9,8 @@ pub fn retry_command(idempotency_key: &str) -> String {
 
 /// Rebuilds a command line, adding the idempotency key and removing the API key.
 fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) -> String {
-    let (mut line, mut given) = (String::from("forge"), false);
+    let mut line = String::from("forge");
+    let mut given = false;
     // What follows `--` belongs to the program of `forge run`.
     while let Some(word) = words.next().filter(|word| word != "--") {
         // The output may end up in logs.

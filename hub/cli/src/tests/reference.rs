@@ -122,7 +122,8 @@ fn describe(kind: &Kind, out: &mut String) {
     out.push_str("| Field | Type | Unit | Default | Limits | Description |\n|---|---|---|---|---|---|\n");
     kind.fields.iter().for_each(|field| row(field, "", None, out));
     let Some(first) = kind.variants.first() else { return out.push('\n') };
-    let (object, selector) = (dotted(first.object), dotted(first.selector));
+    let object = dotted(first.object);
+    let selector = dotted(first.selector);
     writeln!(out, "\nFields of `{object}`, which depend on `{selector}`:\n").expect("a string");
     let explained = kind.variants.iter().filter(|variant| !variant.summary.is_empty());
     explained.for_each(|variant| writeln!(out, "- `{}`: {}", variant.value, variant.summary).expect("a string"));

@@ -22,7 +22,8 @@ impl Home {
     fn serve(&self, node: &str, key: &str) -> (Running, String) {
         let mut running = self.start(&["hub", "run", "--data", &self.path(node), "-o", "json"]);
         let ready = running.line();
-        let (url, ca) = (text(&ready["url"]), self.path("n1/ca.pem"));
+        let url = text(&ready["url"]);
+        let ca = self.path("n1/ca.pem");
         self.run(&["context", "add", node, "--url", &url, "--ca", &ca, "--key", key]).with(0);
         self.run(&["context", "use", node]).with(0);
         (running, text(&ready["agents"][0]))
@@ -58,7 +59,8 @@ fn blob_path(dir: &str, digest: &str) -> String {
 #[test]
 fn backup_taken_under_load_is_restored_on_new_addresses() {
     let home = Home::new();
-    let (key, backups) = (home.found(), home.path("backups"));
+    let key = home.found();
+    let backups = home.path("backups");
     let (old, _) = home.serve("n1", &key);
     home.json(&["project", "credits", "default", "1000000"]);
     let provider = text(&home.json(&["provider", "create", "owner"])["id"]);
@@ -117,7 +119,8 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
 #[test]
 fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
     let home = Home::new();
-    let (key, backups) = (home.found(), home.path("backups"));
+    let key = home.found();
+    let backups = home.path("backups");
     let _node = home.serve("n1", &key);
     let blob = home.put("input", "first");
     let complete = text(&home.json(&["backup", "create", &backups, "--local"])["backup"]);

@@ -49,7 +49,8 @@ impl Lab {
     }
 
     fn start_three_nodes() -> Lab {
-        let (home, mut nodes) = (Home::new(), Vec::new());
+        let home = Home::new();
+        let mut nodes = Vec::new();
         for node in ["n1", "n2", "n3"] {
             let data = home.path(node);
             let token = (node != "n1").then(|| text(&home.json(&["cluster", "add"])["token"]));
@@ -59,7 +60,8 @@ impl Lab {
             let url = text(&running.line()["url"]);
             nodes.push(running);
             if node == "n1" {
-                let (key, ca) = (fs::read_to_string(home.path("n1/admin.key")).expect("a key"), home.path("n1/ca.pem"));
+                let key = fs::read_to_string(home.path("n1/admin.key")).expect("a key");
+                let ca = home.path("n1/ca.pem");
                 home.run(&["context", "add", "lab", "--url", &url, "--ca", &ca, "--key", key.trim()]).with(0);
                 home.run(&["context", "use", "lab"]).with(0);
             }
@@ -221,7 +223,8 @@ fn print_is_visible_while_its_task_runs_and_an_endless_printer_is_truncated() {
 #[test]
 fn every_row_has_one_result_after_the_client_an_agent_and_the_leader_are_killed() {
     let mut lab = Lab::start_three_nodes();
-    let ((doomed, _), _survivor) = (lab.agent("doomed"), lab.agent("survivor"));
+    let (doomed, _) = lab.agent("doomed");
+    let _survivor = lab.agent("survivor");
     let client = spawn(lab.command("--each n=0..999 --name faults", r#"sleep 0.03; echo '{"n": {n} }'"#));
     until("the job exists", || lab.home.run(&["job", "show", "faults"]).code == 0);
     assert_eq!(client.stop_with("-KILL"), None);
@@ -292,13 +295,15 @@ fn small_logs_and_outputs_share_blobs() {
 #[test]
 fn tasks_avoid_a_broken_machine_and_an_impossible_request_is_rejected() {
     let lab = Lab::start();
-    let (tools, tool) = (lab.home.path("tools"), lab.home.path("tools/solver"));
+    let tools = lab.home.path("tools");
+    let tool = lab.home.path("tools/solver");
     fs::create_dir(&tools).expect("create the folder");
     fs::write(&tool, "#!/bin/sh\necho \"{\\\"n\\\": $1}\"\n").expect("write the program");
     for path in [lab.home.path(""), tool] {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("make the program reachable");
     }
-    let (_broken, (_working, id)) = (lab.agent("broken"), lab.agent_with_path("working", &format!("{tools}:")));
+    let _broken = lab.agent("broken");
+    let (_working, id) = lab.agent_with_path("working", &format!("{tools}:"));
     lab.home.run(&["run", "--each", "n=0..99", "--", "solver", "{n}"]).with(0);
     let rows = lab.rows("last");
     assert_complete(&rows, 100);

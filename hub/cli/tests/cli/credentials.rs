@@ -6,7 +6,9 @@ use std::io::Read;
 #[test]
 fn secrets_and_variables_reach_only_their_tasks() {
     let home = Home::new();
-    let (data, token, log) = (home.path("dev"), home.path("token"), home.path("log"));
+    let data = home.path("dev");
+    let token = home.path("token");
+    let log = home.path("log");
     std::fs::write(&token, "owner-canary\n").expect("write the secret");
     let secret = format!("TOKEN=@{token}");
     let mut dev = home.start(&[
@@ -31,7 +33,8 @@ fn secrets_and_variables_reach_only_their_tasks() {
     let job = home.json(&["job", "show", "last"]);
     assert_eq!(job["request"]["spec"]["env"]["OWN"], "client-canary");
     let colleague = home.json(&["key", "create", "ben", "--project", "demo", "--scope", "jobs:read,jobs:write,blobs"]);
-    let (id, key) = (job["id"].as_str().expect("an ID"), colleague["key"].as_str().expect("a key"));
+    let id = job["id"].as_str().expect("an ID");
+    let key = colleague["key"].as_str().expect("a key");
     assert_eq!(home.json(&["--key", key, "job", "show", id])["request"]["spec"]["env"]["OWN"], "<hidden>");
     home.run(&["--key", key, "job", "retry", id]).and_error("known only to the API key");
     home.run(&["job", "retry", id]);

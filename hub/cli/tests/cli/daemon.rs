@@ -47,7 +47,8 @@ impl Home {
 
     /// Runs a command as the administrator of the cluster that `n1` founded. Returns `None` if it fails.
     fn admin(&self, url: &str, arguments: &[&str]) -> Option<Value> {
-        let (key, ca) = (fs::read_to_string(self.path("n1/admin.key")).expect("read the key"), self.path("n1/ca.pem"));
+        let key = fs::read_to_string(self.path("n1/admin.key")).expect("read the key");
+        let ca = self.path("n1/ca.pem");
         let output = self.run(&[arguments, &["-o", "json", "--url", url, "--key", key.trim(), "--ca", &ca]].concat());
         serde_json::from_str(&output.stdout).ok().filter(|_| output.code == 0)
     }
@@ -155,7 +156,8 @@ fn standby_refuses_to_follow_a_leader_that_was_rolled_back() {
     let standby = format!("https://{}", status()["members"][1]["addr"].as_str().expect("an address"));
     home.admin(&standby, &["project", "list"]).expect("the standby has applied the writes");
     first.stop_with("-KILL");
-    let (_first, mut second) = (home.node("earlier", &[]), second);
+    let _first = home.node("earlier", &[]);
+    let mut second = second;
     until("the standby exits", || second.child.try_wait().expect("poll the process").is_some());
     assert!(home.log("n2").contains("that the leader n1 does not have"), "{}", home.log("n2"));
 }

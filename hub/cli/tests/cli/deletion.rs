@@ -22,7 +22,8 @@ fn deleting_inputs_includes_the_files_in_a_manifest() {
     };
     let header = format!("{:117}\n", "{'descr': '<f8', 'fortran_order': False, 'shape': (6, 5), }");
     let matrix = [&b"\x93NUMPY\x01\x00\x76\x00"[..], header.as_bytes(), &[0; 240]].concat();
-    let (listed, other) = (put("listed", &matrix), put("other", b"unrelated"));
+    let listed = put("listed", &matrix);
+    let other = put("other", b"unrelated");
     let manifest = put("manifest", format!("{listed} sst.npy\n").as_bytes());
     let spec = format!("manifest={manifest}");
     home.run(&["submit", "climate_pca", &spec, "layout=npy", "weights=none", "modes=1"]).with(0);

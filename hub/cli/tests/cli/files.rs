@@ -52,7 +52,8 @@ fn tree_survives_the_round_trip_and_its_digest_ignores_times() {
 
 #[test]
 fn task_has_as_many_outputs_as_it_needs() {
-    let ((home, _dev), count) = (start(&[]), if forge_test_support::is_full() { 50_000 } else { 1_200 });
+    let (home, _dev) = start(&[]);
+    let count = if forge_test_support::is_full() { 50_000 } else { 1_200 };
     let write = format!("for i in $(seq {count}); do echo $i > frames/$i.txt; done");
     forge(&home, "run --output frames/*.txt --optional-output core", &write).with(0);
     let check = "grep -r . frames | awk -F '[/.:]' '$2 == $4' | wc -l";

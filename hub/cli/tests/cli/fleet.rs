@@ -41,7 +41,8 @@ fn start_agent(home: &Home, arguments: &[&str]) -> (Running, BufReader<ChildStde
 #[test]
 fn one_token_starts_agents_until_it_is_revoked() {
     let Fleet { home, hub: _hub, token, token_id } = Fleet::start();
-    let (data, file) = (home.path("agent"), home.path("token"));
+    let data = home.path("agent");
+    let file = home.path("token");
     std::fs::write(&file, format!("{token}\n")).expect("the token can be written");
     let kept = ["--token-file", &file, "--data", &data, "--hostname", "node17"];
     let (mut agent, mut log) = start_agent(&home, &kept);

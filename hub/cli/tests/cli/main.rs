@@ -107,7 +107,8 @@ impl Home {
 
     /// Spawns `forge dev` on free ports. Its first line says that it is ready.
     fn start_dev(&self, agent_count: u32) -> Running {
-        let (agents, data) = (agent_count.to_string(), self.path("dev"));
+        let agents = agent_count.to_string();
+        let data = self.path("dev");
         self.start(&["dev", "--agents", &agents, "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"])
     }
 
@@ -296,7 +297,8 @@ fn tampered_log_fails_verification() {
         let step = step.expect("the golden log is undamaged");
         frames.push(step.offset..step.offset + step.frame.len());
     }
-    let (third, fourth) = (frames[2].clone(), frames[3].clone());
+    let third = frames[2].clone();
+    let fourth = frames[3].clone();
     let mut flipped = log.clone();
     // Any byte inside the frame.
     flipped[(third.start + third.end) / 2] ^= 1;
@@ -397,7 +399,8 @@ fn cluster_can_be_created_resized_and_recovered() {
     let (_first, _) = run(&directories[0]);
     home.wait_for(&["cluster"], "n1 to lead", |body| body["leader"] == "n1");
     let log = home.path("log.forge");
-    let (neighbour, link) = (home.path("log.part"), home.path("link.forge"));
+    let neighbour = home.path("log.part");
+    let link = home.path("link.forge");
     std::fs::write(&neighbour, "kept").and_then(|()| std::os::unix::fs::symlink(&neighbour, &link)).expect("two files");
     home.run(&["log", "export", &log]).with(0);
     home.run(&["log", "export", &link]).with(1).and_error("not a regular file");
@@ -439,7 +442,8 @@ fn missing_data_files_are_reported_with_recovery_advice() {
     let mode = std::fs::metadata(&data).expect("the data directory exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o700, "only the owner may read the data directory");
     for name in ["log/raft.redb", "log/raft.journal", "node.key", "ca.key", "node.toml"] {
-        let (path, moved) = (Path::new(&data).join(name), home.path("moved"));
+        let path = Path::new(&data).join(name);
+        let moved = home.path("moved");
         std::fs::rename(&path, &moved).expect("the file exists");
         home.run(&run).with(74).and_error(name).and_error("forge cluster replace");
         std::fs::rename(&moved, &path).expect("the file can be put back");
@@ -451,7 +455,8 @@ fn missing_data_files_are_reported_with_recovery_advice() {
 #[test]
 fn log_output_covers_job_lifecycle_but_not_shards() {
     let home = Home::new();
-    let (data, log) = (home.path("dev"), home.path("log"));
+    let data = home.path("dev");
+    let log = home.path("log");
     let file = std::fs::File::create(&log).expect("a file can be created");
     let arguments = ["--verbose", "dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"];
     let mut dev = home.start_with_log(&arguments, file.into());

@@ -6,13 +6,16 @@ use serde_json::{Value, json};
 #[test]
 fn pruned_log_is_exported_first_and_still_verifies() {
     let home = Home::new();
-    let (data, exports, rest) = (home.path("node"), home.path("exports"), home.path("rest.forge"));
+    let data = home.path("node");
+    let exports = home.path("exports");
+    let rest = home.path("rest.forge");
     let created = home.json(&["hub", "init", "--data", &data, "--listen", "127.0.0.1:0"]);
     let settings = std::fs::read_to_string(format!("{data}/node.toml")).expect("read node.toml");
     std::fs::write(format!("{data}/node.toml"), settings + "[testing]\nsegment_events = 4\n").expect("write node.toml");
     let mut node = home.start(&["hub", "run", "--data", &data, "-o", "json"]);
     let text = |value: &Value| value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).to_owned();
-    let (url, ca) = (text(&node.line()["url"]), text(&created["ca"]));
+    let url = text(&node.line()["url"]);
+    let ca = text(&created["ca"]);
     let key = std::fs::read_to_string(text(&created["admin_key"])).expect("read the admin key");
     home.run(&["context", "add", "hub", "--url", &url, "--key", key.trim(), "--ca", &ca]).with(0);
 
@@ -31,7 +34,8 @@ fn pruned_log_is_exported_first_and_still_verifies() {
     assert!(rejected.code != 0 && rejected.stderr.contains("has been pruned"), "{}", rejected.stderr);
 
     home.run(&["log", "export", &rest]).with(0);
-    let (first, alone) = (home.json(&["log", "verify", &files[0]]), home.json(&["log", "verify", &rest]));
+    let first = home.json(&["log", "verify", &files[0]]);
+    let alone = home.json(&["log", "verify", &rest]);
     let whole = home.json(&["log", "verify", &files[0], &files[1], &rest, "--head", &text(&first["head"])]);
     assert_eq!((&whole["first_index"], &whole["expected_head_index"]), (&json!(1), &first["events"]), "{whole}");
     assert_eq!((&whole["head"], &whole["cluster"]), (&alone["head"], &alone["cluster"]));

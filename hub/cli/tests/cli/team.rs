@@ -43,7 +43,8 @@ fn start(home: &Home, variables: &str) -> [Running; 2] {
 
 #[test]
 fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
-    let (anna, ben) = (Home::new(), Home::new());
+    let anna = Home::new();
+    let ben = Home::new();
     let [hub, _agent] = start(&anna, "");
     let invitation = anna.run(&["invite", "ben"]).with(0).stdout;
     sh(&ben, &format!("{} forge join", &invitation[..200])).with(2).and_error("incomplete");
@@ -71,7 +72,8 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
 
 #[test]
 fn each_step_of_a_pipeline_gets_only_the_files_of_its_sample() {
-    let (home, elsewhere) = (Home::new(), Home::new());
+    let home = Home::new();
+    let elsewhere = Home::new();
     let _daemons = start(&home, "");
     sh(&elsewhere, "for f in a1 a1.idx a2 b1 b1.idx c1 c1.idx a.bed b.bed c.bed; do echo $f > $f; done").with(0);
     let sheet = "id,r1,r2\na,@a1,@a2\nb,@b1,\nc,@c1,\n".replace('@', &elsewhere.path(""));
@@ -101,7 +103,8 @@ fn each_step_of_a_pipeline_gets_only_the_files_of_its_sample() {
 
 #[test]
 fn task_gets_the_software_of_its_agent_but_not_the_credentials() {
-    let (home, module) = (Home::new(), Home::new());
+    let home = Home::new();
+    let module = Home::new();
     sh(&module, "umask 022; chmod 755 .; mkdir -p bin share perl keys; echo grid > share/x; echo lib > perl/x").with(0);
     sh(&module, "umask 022; mkdir app; echo TOKEN=1 > app/.env").with(0);
     let variables =
@@ -161,7 +164,8 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
 
 #[test]
 fn volume_is_seen_only_on_request_and_written_only_if_both_sides_say_so() {
-    let (home, shared) = (Home::new(), Home::new());
+    let home = Home::new();
+    let shared = Home::new();
     sh(&shared, "umask 0; chmod 755 .; mkdir ref out; echo ACGT > ref/genome").with(0);
     let volumes = "--volume ref=@ref --volume out=@out:rw".replace('@', &shared.path(""));
     let _daemons = start(&home, &format!("sh -c 'exec env \"$@\" {volumes}' -"));

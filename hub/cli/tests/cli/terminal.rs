@@ -37,7 +37,8 @@ fn failure_is_stated_once_with_a_fix_and_the_dashboard_link_logs_in_once() {
     home.run(&["job", "result", &late]).with(7).and_error("did not finish within");
 
     home.run(&["run", "--each", "i=1..2", "--", "sh", "-c", "echo $((6 * 7)) is bad >&2; exit 9"]).with(3);
-    let (id, shown) = (last(), home.run(&["job", "show", "last"]).with(0).stdout);
+    let id = last();
+    let shown = home.run(&["job", "show", "last"]).with(0).stdout;
     for part in ["2 tasks (0, 1): exited with code 9", "| 42 is bad", &format!("forge job retry {id} --failed")] {
         assert_eq!(shown.matches(part).count(), 1, "{part:?} in\n{shown}");
     }

@@ -50,7 +50,8 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let agent: Agent = session.api.get(format!("/v1/agents/{id}")).await?;
     let explanation = session.api.get_if_allowed(format!("/v1/agents/{id}/explain")).await?;
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
-    let (title, command) = (format!("Agent {id}"), format!("forge agents show {id}"));
+    let title = format!("Agent {id}");
+    let command = format!("forge agents show {id}");
     let details = html! {
         (status(agent.state.name()))
         (status(agent.trust_level.name()))
@@ -173,7 +174,8 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
 
 /// Drains, undrains, quarantines, releases or removes the agent.
 pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
-    let (path, next) = (format!("/v1/agents/{id}/{verb}"), format!("/agents/{id}"));
+    let path = format!("/v1/agents/{id}/{verb}");
+    let next = format!("/agents/{id}");
     if verb == "drain" || verb == "undrain" {
         session.post_and_redirect(&path, &json!({}), &next).await
     } else if ACTIONS.iter().any(|action| action.verb == verb) {

@@ -14,7 +14,8 @@ const ROWS_MAX: usize = 20_000;
 
 /// Exports the jobs that match the filters.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
-    let (period, mut token) = (params.period(&session.clock), String::new());
+    let period = params.period(&session.clock);
+    let mut token = String::new();
     let mut text = String::from(JOB_HEADING);
     let mut count = 0;
     while count < ROWS_MAX {

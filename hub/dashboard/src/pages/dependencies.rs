@@ -37,7 +37,8 @@ pub async fn section(session: &Session, job: &Job) -> Result<Markup, Problem> {
             }
         });
     }
-    let (count, awaited) = (job.after.len() as u64, job.waiting_for.len() as u64);
+    let count = job.after.len() as u64;
+    let awaited = job.waiting_for.len() as u64;
     Ok(html! {
         @if count > 0 {
             section #dependencies {

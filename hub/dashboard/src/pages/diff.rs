@@ -51,7 +51,8 @@ pub async fn changes(session: &Session, params: &Params) -> Result<Markup, Probl
     if params.is_empty() {
         return Ok(html! {});
     }
-    let (from, to) = (session.clock.parse_at(&params.from), session.clock.parse_at(&params.to));
+    let from = session.clock.parse_at(&params.from);
+    let to = session.clock.parse_at(&params.to);
     let query = [("from", &*from), ("to", &to), ("subject", params.about.trim()), ("limit", CHANGES_MAX)];
     let diff: Diff = session.api.get(with_query("/v1/diff", query)).await?;
     Ok(html! {

@@ -101,8 +101,8 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
     };
     let entries: Vec<&FileEntry> = entries.take(LISTED_MAX).collect();
     let list = |entries: &[&FileEntry]| html! { ul class="files" { @for entry in entries { li title=[&entry.digest] { (item(entry)) } } } };
-    let ((first, rest), unlisted) =
-        (entries.split_at(entries.len().min(OPEN_INPUTS_MAX)), count - entries.len() as u64);
+    let (first, rest) = entries.split_at(entries.len().min(OPEN_INPUTS_MAX));
+    let unlisted = count - entries.len() as u64;
     html! {
         (list(first))
         @if !rest.is_empty() {

@@ -44,7 +44,8 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     view.path = format!("/jobs/{id}");
-    let (is_final, request) = (job.state.is_final(), request_of(&job));
+    let is_final = job.state.is_final();
+    let request = request_of(&job);
     let explanation: Option<Explanation> = match job.state {
         JobState::Succeeded | JobState::Cancelled => None,
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,

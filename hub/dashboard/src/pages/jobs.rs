@@ -93,7 +93,9 @@ impl Params {
 
     /// Returns the filters as parameters of `GET /v1/jobs`, with `state` first.
     pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
-        let (state, search, kind) = (&self.state, self.search.trim(), &self.kind);
+        let state = &self.state;
+        let search = self.search.trim();
+        let kind = &self.kind;
         [("state", state), ("search", search), ("kind", kind), ("created_after", after), ("created_before", before)]
     }
 
@@ -221,7 +223,8 @@ pub fn table(session: &Session, jobs: &[Job]) -> Markup {
 }
 
 fn row(session: &Session, job: &Job) -> Markup {
-    let (spent, submitted) = (credits(&job.credits.spent), session.clock.minutes(&job.created_at));
+    let spent = credits(&job.credits.spent);
+    let submitted = session.clock.minutes(&job.created_at);
     html! {
         tr #(job.id) {
             th scope="row" { a href={ "/jobs/" (job.id) } { (name_of(job)) } }

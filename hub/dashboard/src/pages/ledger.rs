@@ -59,7 +59,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             }
         }
     };
-    let (command, is_live) = ("forge ledger balance", params.page.is_empty());
+    let command = "forge ledger balance";
+    let is_live = params.page.is_empty();
     Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command, is_live, main }))
 }
 

@@ -59,7 +59,8 @@ pub async fn show(session: Session) -> PageResult {
         let path = with_query("/v1/jobs", [("state", &*state_filter(states)), ("limit", limit)]);
         api.get::<page::Page<Job>>(path).await.map(|page| page.data)
     };
-    let (running, waiting) = (list(RUNNING, "100").await?, list(WAITING, "400").await?);
+    let running = list(RUNNING, "100").await?;
+    let waiting = list(WAITING, "400").await?;
     let unfinished = state_filter(&[WAITING, RUNNING].concat());
     let unfinished: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*unfinished)])).await?;
     // Round to the minute, so that open pages share one cached response.
@@ -264,7 +265,8 @@ fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
     let scope = if is_cluster_wide { "all projects" } else { "this project" };
     let caption = format!("{} shards per second in the last minute ({scope})", rounded_to(*current, 3));
     let row = |minute: &Minute| vec![minute.at.clone(), grouped(minute.shards), grouped(minute.jobs_succeeded)];
-    let (columns, rows) = (vec!["Minute (UTC)", "Shards", "Succeeded jobs"], minutes.iter().map(row).collect());
+    let columns = vec!["Minute (UTC)", "Shards", "Succeeded jobs"];
+    let rows = minutes.iter().map(row).collect();
     time_series("Throughput", caption, &rates, &Table { columns, rows, bars: Vec::new() })
 }
 

@@ -106,7 +106,8 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             }
         }
     };
-    let (title, command) = (format!("Provider {id}"), format!("forge provider show {id}"));
+    let title = format!("Provider {id}");
+    let command = format!("forge provider show {id}");
     let tab = if session.is_provider() { "/providers" } else { "/agents" };
     Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: true, main }))
 }
@@ -172,7 +173,8 @@ pub async fn request_payout(session: Session, Path(id): Path<String>, form: Form
 /// Confirms or returns a payout.
 pub async fn settle_payout(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     let provider: String = form.get("provider").chars().filter(char::is_ascii_alphanumeric).collect();
-    let (path, next) = (format!("/v1/payouts/{id}/{verb}"), format!("/providers/{provider}"));
+    let path = format!("/v1/payouts/{id}/{verb}");
+    let next = format!("/providers/{provider}");
     match &*verb {
         "confirm" => {
             session.post_and_redirect(&path, &ConfirmRequest { reference: form.get("reference").into() }, &next).await

@@ -53,7 +53,8 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         }
         @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
     };
-    let (command, is_live) = (format!("forge job logs {}", shard.id), !job.state.is_final());
+    let command = format!("forge job logs {}", shard.id);
+    let is_live = !job.state.is_final();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 

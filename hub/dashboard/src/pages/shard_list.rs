@@ -64,7 +64,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
         }
         (pagination(shards.data.len(), total, "shard", shards.next_page_token.as_deref().map(next_url)))
     };
-    let (title, command) = (format!("Shards of {}", name_of(&job)), format!("forge job shards {id}"));
+    let title = format!("Shards of {}", name_of(&job));
+    let command = format!("forge job shards {id}");
     let is_live = !job.state.is_final() && params.page.is_empty();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }

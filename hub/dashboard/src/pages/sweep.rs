@@ -39,7 +39,8 @@ pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     view.path = format!("/sweeps/{id}");
     let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
-    let (count, active) = (sweep.rows.len() as u64, sweep.active_count());
+    let count = sweep.rows.len() as u64;
+    let active = sweep.active_count();
     let in_state = |state: JobState| sweep.by_state.get(&state).copied().unwrap_or(0);
     let stats = Properties::new()
         .add("Finished", format!("{} of {}", grouped(count - active), grouped(sweep.size)))
@@ -51,7 +52,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         span { "Varies " (sweep.parameters.join(", ")) }
         (link(&with_query("/jobs", [("search", &*format!("{}={id}", sweep::LABEL))]), "View in job list"))
     };
-    let (title, columns) = (format!("Sweep {id}"), Columns::new(table::Table::of_sweep(&sweep)));
+    let title = format!("Sweep {id}");
+    let columns = Columns::new(table::Table::of_sweep(&sweep));
     let main = html! {
         (page_header(&title, Some(details), actions(&session, &sweep, &view)))
         div #progress class="progress" {
@@ -67,13 +69,15 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         (plot(&sweep, &columns, &view))
         (table(&sweep, &columns, &view))
     };
-    let (command, is_live) = (format!("forge job result {id}"), active > 0 || count < sweep.size);
+    let command = format!("forge job result {id}");
+    let is_live = active > 0 || count < sweep.size;
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
 fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
     let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
-    let (active, due) = (sweep.active_count(), sweep.rows.iter().filter(|row| row.can_be_retried()).count() as u64);
+    let active = sweep.active_count();
+    let due = sweep.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
     html! {
         @if session.may_change(Scope::JobsWrite) {
             @if due > 0 {
@@ -189,7 +193,8 @@ fn sort(rows: &mut [Row], columns: &[Column], view: &View) {
     let number = |cell: &Cell| cell.number.unwrap_or(f64::INFINITY);
     match columns.iter().position(|column| column.key == view.sort) {
         Some(at) => rows.sort_by(|a, b| {
-            let (a, b) = (&a.cells[at], &b.cells[at]);
+            let a = &a.cells[at];
+            let b = &b.cells[at];
             let by_value = number(a).total_cmp(&number(b)).then_with(|| a.text.cmp(&b.text));
             a.text.is_empty().cmp(&b.text.is_empty()).then(directed(by_value))
         }),

@@ -101,7 +101,8 @@ fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
         None => "f active",
         Some(_) => "f",
     };
-    let (start, end) = (epoch_ms(&attempt.started), attempt.finished.as_deref().map_or(period_ms.end, epoch_ms));
+    let start = epoch_ms(&attempt.started);
+    let end = attempt.finished.as_deref().map_or(period_ms.end, epoch_ms);
     Stretch { name: format!("{}, {}", attempt.id, outcome(attempt)), class, start: position(start), end: position(end) }
 }
 

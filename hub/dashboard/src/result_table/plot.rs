@@ -92,7 +92,8 @@ impl<'s> Sample<'s> {
     /// varies, and the first other parameter with few enough values.
     fn axes(&self, view: &View) -> Option<Axes> {
         let named = |among: &[usize], key: &str| among.iter().copied().find(|at| self.columns[*at].key == key);
-        let (mut parameters, outcomes) = (self.parameters(), self.outcomes());
+        let mut parameters = self.parameters();
+        let outcomes = self.outcomes();
         let y = named(&outcomes, &view.y).or(outcomes.first().copied())?;
         let unsuitability = |at: &usize| (self.values(*at).len() < 2, !self.columns[*at].is_numeric);
         let x = named(&parameters, &view.x).or_else(|| parameters.iter().copied().min_by_key(unsuitability))?;
@@ -106,15 +107,18 @@ impl<'s> Sample<'s> {
 
     fn figure(&self, Axes { x, y, series }: Axes, scale: &str) -> Figure<'s> {
         let categories = if self.columns[x].is_numeric { Vec::new() } else { self.values(x) };
-        let (is_x_log, is_y_log) = (scale.contains('x') && categories.is_empty(), scale.contains('y'));
-        let (mut names, mut notes) = (series.map_or_else(|| vec![""], |at| self.values(at)), Vec::new());
+        let is_x_log = scale.contains('x') && categories.is_empty();
+        let is_y_log = scale.contains('y');
+        let mut names = series.map_or_else(|| vec![""], |at| self.values(at));
+        let mut notes = Vec::new();
         if let Some(at) = series.filter(|_| names.len() > Scatter::SERIES_MAX) {
             let label = &self.columns[at].label;
             notes.push(format!("Showing the first {} of {} values of {label}.", Scatter::SERIES_MAX, names.len()));
             names.truncate(Scatter::SERIES_MAX);
         }
         let mut points: Vec<Vec<[f64; 2]>> = vec![Vec::new(); names.len()];
-        let (mut missing, mut not_positive) = (0, 0);
+        let mut missing = 0;
+        let mut not_positive = 0;
         for Row { cells, .. } in self.rows {
             let name = series.map_or("", |at| cells[at].text.as_str());
             let Some(index) = names.iter().position(|known| *known == name) else { continue };

@@ -82,7 +82,8 @@ fn retry_timer_fires_once() {
         session.handle_result(delivery(shard));
         session.poll_submission(Now(0)).expect("a batch").0
     };
-    let (first, _) = (batch(1), batch(2));
+    let first = batch(1);
+    let _ = batch(2);
     session.handle_result(delivery(3));
     session.handle_reply(first, LeaderReply::Retry, Now(100));
     assert_eq!(session.retry_time(), Some(Now(125)));

@@ -22,7 +22,8 @@ impl Peers {
     /// A transfer is only a request. The successor ignores it if it has not stored the whole log yet, and can lose the
     /// election, so this checks the outcome and tries again.
     pub async fn hand_over(&self) {
-        let (log, own) = (self.hub.log(), self.hub.node());
+        let log = self.hub.log();
+        let own = self.hub.node();
         let handover = async {
             let mut unreachable = Vec::new();
             loop {

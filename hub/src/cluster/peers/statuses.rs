@@ -165,7 +165,8 @@ fn has_leases(world: &World) -> bool {
 /// partitioned leader believes it is still in charge.
 async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
     hub.leader_health().start_monitoring();
-    let (mut last_leader, mut lost_at): (Option<NodeId>, Option<Instant>) = (None, None);
+    let mut last_leader: Option<NodeId> = None;
+    let mut lost_at: Option<Instant> = None;
     loop {
         if hub.barrier_within(LEADER_PROBE_TIMEOUT).await.is_ok() {
             let leader = hub.leader();

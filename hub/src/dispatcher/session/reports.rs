@@ -72,7 +72,8 @@ impl<C: Connection> Session<'_, C> {
 
     /// Records where the logs of an interrupted attempt are, if that passes the checks of a result.
     pub(super) fn handle_salvaged(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId, bytes: Vec<u8>) {
-        let (agent, dispatcher) = (self.agent, self.dispatcher.clone());
+        let agent = self.agent;
+        let dispatcher = self.dispatcher.clone();
         if bytes.len() > SALVAGED_BYTES_MAX
             || self.machine.holds(lease)
             || self.hub.read(|world| world.upload_grant(agent, lease)).is_none()

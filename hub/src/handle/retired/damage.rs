@@ -77,7 +77,8 @@ impl RetiredJobs {
     pub(crate) fn replace(&self, new: &RetiredJobs) -> io::Result<()> {
         let (from, to) = new.0.path.as_ref().zip(self.0.path.as_ref()).ok_or(ErrorKind::Unsupported)?;
         new.write(true)?;
-        let (_writing, position) = (lock(&self.0.writing), lock(&new.0.queue).position);
+        let _writing = lock(&self.0.writing);
+        let position = lock(&new.0.queue).position;
         if position.head.events < lock(&self.0.queue).dropped_upto {
             return Err(io::Error::other("the replacement is out of date"));
         }

@@ -164,7 +164,8 @@ impl Reader {
     /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.
     pub fn first_id_since(&self, time: Timestamp) -> io::Result<u64> {
         let last = self.jobs.last().map_err(failure)?.map_or(0, |(id, _)| id.value());
-        let (mut low, mut high) = (0, last + 1);
+        let mut low = 0;
+        let mut high = last + 1;
         while low < high {
             let middle = u64::midpoint(low, high);
             let next = self.jobs.range(middle..).map_err(failure)?.next().transpose().map_err(failure)?;
@@ -183,7 +184,8 @@ impl Reader {
         for class in classes {
             let (count, charged) = match ids.start {
                 0 => {
-                    let (all, later) = (self.sum(CLASSES, &class, 0..1)?, self.sum_ids(&class, ids.end..u64::MAX)?);
+                    let all = self.sum(CLASSES, &class, 0..1)?;
+                    let later = self.sum_ids(&class, ids.end..u64::MAX)?;
                     (all.0 - later.0, all.1 - later.1)
                 }
                 _ => self.sum_ids(&class, ids.clone())?,
@@ -195,7 +197,8 @@ impl Reader {
             let Some(RetiredJob { job: ended, .. }) = self.get(id)? else { continue };
             let class = Class { project: job.project(), kind: job.submitted.kind.clone(), state: ended.state };
             if let Some(Totals { count, charged }) = totals.get_mut(&class) {
-                (*count, charged.0) = (*count - 1, charged.0 - ended.charged);
+                *count -= 1;
+                charged.0 -= ended.charged;
             }
         }
         totals.retain(|_, totals| totals.count > 0);

@@ -12,7 +12,9 @@ fn job(id: u64, project: u64) -> RetiredChange {
     let mut job = Job::default();
     job.submitted = Arc::new(JobSubmitted { project: ProjectId(project), kind: "null".into(), ..Default::default() });
     job.state = if id.is_multiple_of(3) { JobState::Failed } else { JobState::Succeeded };
-    (job.created_at, job.ended_at, job.charged) = (Timestamp(id), Some(Timestamp(u64::from(u32::MAX) - id)), id.into());
+    job.created_at = Timestamp(id);
+    job.ended_at = Some(Timestamp(u64::from(u32::MAX) - id));
+    job.charged = id.into();
     RetiredChange::Add(Arc::new(RetiredJob { id: JobId(id), retired: EventIndex(id), job, checks: Default::default() }))
 }
 
@@ -116,7 +118,8 @@ fn rows_are_purged_gradually_once_no_job_has_them() {
 
 #[test]
 fn dump_has_the_rows_that_some_job_still_has() {
-    let (source, target) = (two_retries(), RetiredJobs::default());
+    let source = two_retries();
+    let target = RetiredJobs::default();
     finish(&source, 9, [(0, true)]);
     queue(&source, [RetiredChange::RemoveJob(JobId(1)), RetiredChange::RemoveJob(JobId(9))]);
     finish(&target, 8, [(0, true)]);
@@ -139,7 +142,8 @@ fn rewinding_removes_the_later_rows_and_jobs() {
 
 #[test]
 fn totals_of_any_range_match_its_jobs() {
-    let (jobs, all) = (RetiredJobs::default(), (1..40).map(|n| n * BUCKET_IDS / 8 + n % 2));
+    let jobs = RetiredJobs::default();
+    let all = (1..40).map(|n| n * BUCKET_IDS / 8 + n % 2);
     queue(&jobs, all.clone().map(|id| job(id, 1)).chain([job(5, 2)]));
     let bounds = [0, 1, BUCKET_IDS - 1, BUCKET_IDS, BUCKET_IDS + 1, 3 * BUCKET_IDS + 9_000, 9 * BUCKET_IDS];
     for (first, last) in bounds.into_iter().flat_map(|first| bounds.map(|last| (first, last))) {
@@ -173,10 +177,12 @@ fn recovery_removes_the_jobs_that_retired_in_the_lost_events() {
     (1..=3).for_each(|id| queue(&jobs, [job(id, 7)]));
     // The log ends at event 1, and the recovery's batch skips to 99.
     let mut world = World::default();
-    (world.head.batches, world.head.events) = (1, 1);
+    world.head.batches = 1;
+    world.head.events = 1;
     let before = world.head;
     let recovered = ClusterRecovered { node: NodeId(1), wall: Timestamp(1), incarnation: EventIndex(100) };
-    let (facts, rules_version) = (vec![recovered.into()], RULES_VERSION);
+    let facts = vec![recovered.into()];
+    let rules_version = RULES_VERSION;
     let batch =
         EventBatch { expected: before, at: Timestamp(1), salt: [0; 32], rules_version, facts, decisions: vec![] };
     let frame = forge_event::codec::encode_batch(&batch);
@@ -201,7 +207,8 @@ fn changes_are_applied_once_however_often_they_are_written() {
 
 #[test]
 fn import_is_atomic_and_never_goes_back() {
-    let (source, target) = (RetiredJobs::default(), RetiredJobs::default());
+    let source = RetiredJobs::default();
+    let target = RetiredJobs::default();
     queue(&source, [job(1, 7)]);
     queue(&target, [job(1, 7)]);
     let old = dump(&source);
@@ -221,12 +228,14 @@ fn import_is_atomic_and_never_goes_back() {
 
 #[test]
 fn projection_of_a_different_log_is_rejected() {
-    let (jobs, mut world) = (RetiredJobs::default(), World::default());
+    let jobs = RetiredJobs::default();
+    let mut world = World::default();
     world.head.events = 5;
     jobs.record(Head::default(), &world).expect("the first batch");
     jobs.record(Head::default(), &world).expect("the same batch, after a restart");
     for (events, genesis) in [(5, world.genesis), (6, world.genesis), (3, Digest([1; 32]))] {
-        (world.head, world.genesis) = (Head { events, batches: 1, digest: Digest([2; 32]) }, genesis);
+        world.head = Head { events, batches: 1, digest: Digest([2; 32]) };
+        world.genesis = genesis;
         let error = jobs.record(Head::default(), &world).expect_err("another history").to_string();
         assert!(error.contains("different log"), "{error}");
     }

@@ -35,8 +35,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
     let trust_levels = request.parameter_list_of("trust_level", &TrustLevel::ALL.map(TrustLevel::name))?;
-    let (class, region) = (request.parameter("class"), request.parameter("region"));
-    let (host, enrolment) = (request.parameter("host"), request.parse_parameter("enrolment", str::parse::<u64>)?);
+    let class = request.parameter("class");
+    let region = request.parameter("region");
+    let host = request.parameter("host");
+    let enrolment = request.parse_parameter("enrolment", str::parse::<u64>)?;
     let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
     request
         .respond(|world| {
@@ -64,7 +66,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 pub async fn summary(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
-            let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+            let mut states = BTreeMap::new();
+            let mut trust_levels = BTreeMap::new();
+            let mut groups = BTreeMap::new();
             let agents = || world.agents.iter().filter(|(_, agent)| request.access.sees_provider(agent.provider));
             for (id, agent) in agents() {
                 *states.entry(world.agent_state(id)).or_insert(0u64) += 1;

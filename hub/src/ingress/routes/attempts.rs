@@ -144,7 +144,8 @@ impl Attempts {
                     if let Some((_, attempt)) = self.attempt(shard, e.attempt).filter(|_| e.reason.follows_result()) {
                         let outcome =
                             if e.reason.is_planned_stop() { AttemptOutcome::Revoked } else { AttemptOutcome::Failed };
-                        (attempt.outcome, attempt.reason) = (Some(outcome), Some(e.reason.name().into()));
+                        attempt.outcome = Some(outcome);
+                        attempt.reason = Some(e.reason.name().into());
                     }
                     let outcome = self.attempt(shard, e.attempt).and_then(|(_, attempt)| attempt.outcome.as_mut());
                     if let (RequeueReason::Voided, Some(outcome)) = (e.reason, outcome) {
@@ -208,7 +209,8 @@ fn seconds(from: Timestamp, to: Timestamp) -> f64 {
 fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
     let mut left = EVENTS_MAX;
     for range in rest.history.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
-        let (first, last) = (*range.start(), end.min(*range.end()));
+        let first = *range.start();
+        let last = end.min(*range.end());
         match left.checked_sub((last + 1).saturating_sub(first)) {
             Some(rest) => left = rest,
             None => return last + 1 - left,

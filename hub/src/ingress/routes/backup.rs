@@ -88,7 +88,8 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 
 /// Returns an object's size, and its file if it is a segment.
 async fn find(request: &ApiRequest, digest: Digest) -> Result<(u64, Option<File>), ApiError> {
-    let (source, hub) = (source(request)?, request.hub());
+    let source = source(request)?;
+    let hub = request.hub();
     if let Some(bytes) = Owner::Cluster
         .bytes_of(hub, &digest)
         .or_else(|error| if hub.retired().is_damaged() { Ok(None) } else { Err(blob_error(error.into())) })?

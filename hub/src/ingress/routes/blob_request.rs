@@ -35,14 +35,17 @@ impl FromRequestParts<RestState> for BlobRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<BlobRequest, ApiError> {
-        let (hub, blobs) = (rest.hub.clone(), rest.blobs.clone());
+        let hub = rest.hub.clone();
+        let blobs = rest.blobs.clone();
         let query = parts.uri.query().unwrap_or_default().to_string();
-        let (method, headers) = (parts.method.clone(), parts.headers.clone());
+        let method = parts.method.clone();
+        let headers = parts.headers.clone();
         let by_key = |key| Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
         if !query.contains("sig=") {
             let request = ApiRequest::from_request_parts(parts, rest).await?;
             request.wait_for_consistency().await?;
-            let (project, origin) = (request.project()?, by_key(request.key));
+            let project = request.project()?;
+            let origin = by_key(request.key);
             return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
         }
         let digest = digest_in(parts.uri.path().split('/').nth(3).unwrap_or_default())?;

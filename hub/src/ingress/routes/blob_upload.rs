@@ -184,7 +184,10 @@ impl Upload {
     /// Writes the body to the blob directory, and returns the blob's digest and size unless this is only a part.
     async fn receive(&mut self, body: Body, abandoned: CancellationToken) -> Result<Option<(Digest, u64)>, ApiError> {
         let Upload { request, dir, expected, partial, from, reservation } = self;
-        let (owner, name, mut length, mut denied) = (partial.owner(), &partial.digest, *from, None);
+        let owner = partial.owner();
+        let name = &partial.digest;
+        let mut length = *from;
+        let mut denied = None;
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
             length += chunk.len() as u64;

@@ -85,10 +85,14 @@ fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
 }
 
 fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
-    let (blobs, mut projects, mut jobs) = (world.tenants.blobs(), BTreeSet::new(), BTreeSet::new());
-    let (mut bytes, mut name) = (0, None);
+    let blobs = world.tenants.blobs();
+    let mut projects = BTreeSet::new();
+    let mut jobs = BTreeSet::new();
+    let mut bytes = 0;
+    let mut name = None;
     for (project, blob) in blobs.owners(digest) {
-        (bytes, name) = (blob.bytes, blob.name.as_deref().map(String::from).or(name));
+        bytes = blob.bytes;
+        name = blob.name.as_deref().map(String::from).or(name);
         projects.insert(project);
         jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
     }
@@ -132,7 +136,8 @@ impl View<'_> {
             _ => MemberRole::Learner,
         };
         let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
-        let (info, state) = (self.rest.peers.info_of(id), self.rest.peers.state_of(id, self.seen, self.status));
+        let info = self.rest.peers.info_of(id);
+        let state = self.rest.peers.state_of(id, self.seen, self.status);
         let info = info.as_ref();
         let round_trips = info.into_iter().flat_map(|info| &info.round_trips);
         Member {
@@ -215,7 +220,9 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// # Errors
 /// 409, and whether enough nodes will be healthy once they have copied their files.
 async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem, bool)> {
-    let (hub, peers, status) = (request.hub(), &request.rest.peers, request.hub().log().status());
+    let hub = request.hub();
+    let peers = &request.rest.peers;
+    let status = request.hub().log().status();
     let mut others: Vec<NodeId> =
         hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
     let votes = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);

@@ -141,7 +141,9 @@ impl Folded {
             return true;
         }
         let Some(found) = self.accumulator.estimate() else { return false };
-        let (samples, value, error) = (found.samples, found.value, found.error);
+        let samples = found.samples;
+        let value = found.value;
+        let error = found.error;
         self.estimates.push(Estimate { shards: self.shard_count, samples, value, error });
         true
     }

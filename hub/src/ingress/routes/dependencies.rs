@@ -87,7 +87,8 @@ pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Va
         return Ok(submit::read(body, project, adapters)?);
     }
     request.barrier().await?;
-    let (hub, store) = (request.hub().clone(), request.rest.blobs.clone());
+    let hub = request.hub().clone();
+    let store = request.rest.blobs.clone();
     let uploader = request.has_scope(Scope::Blobs).then_some(request.key);
     let runtime = tokio::runtime::Handle::current();
     let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
@@ -146,7 +147,9 @@ impl Resolver<'_> {
     fn resolve(&self, id: JobId, references: &References, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
         let first = references.values().flatten().next().map_or("/spec", String::as_str);
         let job = self.succeeded_job(id, first)?;
-        let (mut files, mut listed, mut count) = (BTreeMap::new(), Vec::new(), 0);
+        let mut files = BTreeMap::new();
+        let mut listed = Vec::new();
+        let mut count = 0;
         let mut visit = |file: TreeEntry| {
             if !matches!(file.kind, EntryKind::File { .. }) {
                 return Ok(());
@@ -201,7 +204,8 @@ impl Resolver<'_> {
 
     /// Returns the blob that is exactly this file. The output of a task is copied to an upload.
     fn blob_of(&self, file: &TreeEntry, pointer: &str) -> Result<Digest, Problem> {
-        let (path, file) = (&file.path, file.stored().copied().unwrap_or_default());
+        let path = &file.path;
+        let file = file.stored().copied().unwrap_or_default();
         let size =
             self.hub.read(|world| world.tenants.blobs().visible(self.project, &file.digest).map(|blob| blob.bytes));
         if file.offset == 0 && size == Some(file.bytes) {

@@ -49,13 +49,17 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         return Err(Problem::bad_parameter("from", "must not be later than `to`").into());
     }
     paging.moment = Some(after.head.events);
-    let (sees_agents, subject) = (request.may_see_agents(), request.parameter("subject").map(String::from));
-    let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
+    let sees_agents = request.may_see_agents();
+    let subject = request.parameter("subject").map(String::from);
+    let hub = request.hub().clone();
+    let from = before.clone();
+    let to = after.clone();
     // Later pages are slow because all earlier changes are recomputed.
     let compare = move |meter: &Meter| {
         hub.retired().scan(|retired| {
             let mut states = States { before: &from, after: &to, reinstated: (*to).clone(), retired };
-            let (mut changes, mut position) = (Vec::new(), 0);
+            let mut changes = Vec::new();
+            let mut position = 0;
             for one in subjects(&to, &from, retired, project, sees_agents)? {
                 let one = one?;
                 if changes.len() > paging.limit || meter.stop().is_cancelled() {

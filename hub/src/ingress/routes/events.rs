@@ -56,7 +56,8 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     let view = request.view().await?.with_job(request.parameter("subject").unwrap_or_default())?;
     let provider = request.access.provider;
     let is_auditor = request.has_scope(Scope::AuditRead) && request.parameter("project").is_none();
-    let (mut job, mut subject) = (None, None);
+    let mut job = None;
+    let mut subject = None;
     match request.parameter("subject").map(|s| (s, s.parse::<JobId>())) {
         Some((_, Ok(id))) => job = Some(id),
         Some((other, Err(_))) => subject = Some(other.to_string()),
@@ -169,7 +170,8 @@ fn first_after(
     requested: Option<EventIndex>,
     start: EventIndex,
 ) -> Result<(EventIndex, Option<EventIndex>), ApiError> {
-    let (after, last) = (requested.unwrap_or(start).max(start), request.hub().log().pruned());
+    let after = requested.unwrap_or(start).max(start);
+    let last = request.hub().log().pruned();
     match requested {
         _ if after >= last => Ok((after, None)),
         Some(_) => Err(history_problem(&ReadError::Pruned { last }).into()),

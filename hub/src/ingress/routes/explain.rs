@@ -58,7 +58,8 @@ async fn explained(
         // A job in another project must be indistinguishable from one that does not exist.
         let missing =
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
-        let (failed, mut explanation) = (failed.map_err(missing)?, explain(world)?);
+        let failed = failed.map_err(missing)?;
+        let mut explanation = explain(world)?;
         explanation.reuse = forge_projections::explain::reuse::describe(&world.jobs[job], shard);
         if explanation.reason == Reason::JobFinished {
             explanation.suggestions.extend(remedy::of_job(job, &world.jobs[job], request.hub().adapters()));

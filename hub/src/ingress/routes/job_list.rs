@@ -175,7 +175,10 @@ fn page(
     world: &World,
     retired: &Reader,
 ) -> io::Result<Page<Job>> {
-    let (mut shown, mut found, mut scanned_count, mut stopped_at) = (world.clone(), Vec::new(), 0, None);
+    let mut shown = world.clone();
+    let mut found = Vec::new();
+    let mut scanned_count = 0;
+    let mut stopped_at = None;
     for id in filter.candidates(world, retired, paging.after, paging.descending)? {
         let id = id?;
         if let Some(job) = world.jobs.get(id) {
@@ -207,7 +210,8 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 }
 
 fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<JobSummary> {
-    let (mut summary, mut spent) = (JobSummary { as_of_index: world.head.events, ..JobSummary::default() }, Credits(0));
+    let mut summary = JobSummary { as_of_index: world.head.events, ..JobSummary::default() };
+    let mut spent = Credits(0);
     let mut add = |kind: &str, state: JobState, count: u64, charged: u128| {
         summary.total += count;
         spent.0 += charged;

@@ -28,7 +28,8 @@ pub async fn of(request: &ApiRequest, id: JobId, retry: &JobSubmitted) -> Result
         view.find(|world| Ok((EventIndex(world.head.events), request.job(world, &name)?.1.clone())))
     };
     let (_, job) = read()?;
-    let (total, succeeded) = (job.shard_count, job.succeeded_task_count);
+    let total = job.shard_count;
+    let succeeded = job.succeeded_task_count;
     if succeeded == 0 {
         return Ok(None);
     }
@@ -39,7 +40,8 @@ pub async fn of(request: &ApiRequest, id: JobId, retry: &JobSubmitted) -> Result
         return Err(reject(format!("{id} ran with another version of its kind; retry the whole job")));
     }
 
-    let (hub, runs_max) = (request.hub().clone(), Reuse::runs_max(retry.spec.len()));
+    let hub = request.hub().clone();
+    let runs_max = Reuse::runs_max(retry.spec.len());
     let scan = move |meter: &Meter| {
         hub.retired().scan(|reader| {
             let is_stopped = || meter.stop().is_cancelled();
@@ -69,7 +71,8 @@ pub async fn of(request: &ApiRequest, id: JobId, retry: &JobSubmitted) -> Result
 /// Returns those of `total` tasks that have no row that succeeded. Gives up early once they form more than `runs_max`
 /// runs, or if the request `is_stopped`.
 fn pending(rows: Rows, total: u64, runs_max: usize, is_stopped: impl Fn() -> bool) -> io::Result<Runs> {
-    let (mut pending, mut next) = (Runs::default(), 0);
+    let mut pending = Runs::default();
+    let mut next = 0;
     for row in rows {
         let row = row?;
         if pending.0.len() > runs_max || is_stopped() {

@@ -50,8 +50,8 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     responses((status = 200, body = Page<Key>)), security(("key" = ["cluster:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
-    let (label, states) =
-        (request.parameter("label"), request.parameter_list_of("state", &KeyState::ALL.map(KeyState::name))?);
+    let label = request.parameter("label");
+    let states = request.parameter_list_of("state", &KeyState::ALL.map(KeyState::name))?;
     let project = request.requested_project()?;
     let view = request.view().await?;
     let now = view.now();

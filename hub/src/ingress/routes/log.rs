@@ -88,7 +88,8 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
             let entry: LogEntry = serde_json::from_str(&event.line()).expect("an exported line is a log entry");
-            let (hash, previous_hash) = (Some(after.digest.to_string()), Some(before.digest.to_string()));
+            let hash = Some(after.digest.to_string());
+            let previous_hash = Some(before.digest.to_string());
             data.push(LogEntry { hash, previous_hash, ..entry });
         }
     };
@@ -114,7 +115,8 @@ pub async fn export(request: ApiRequest) -> ApiResult {
             other => other.map_err(|e| e.to_string()),
         })
     };
-    let (log, requested) = (request.hub().log(), index("from")?);
+    let log = request.hub().log();
+    let requested = index("from")?;
     let pruned = log.pruned();
     let from = EventIndex(requested.unwrap_or(pruned.0 + 1));
     let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);

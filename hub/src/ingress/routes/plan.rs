@@ -94,7 +94,8 @@ pub(super) async fn with_adapter<T: Send + 'static>(
     holder: Option<forge_event::JobId>,
     call: impl Fn(&dyn Adapter, &JobSubmitted, &dyn Blobs) -> Result<T, Vec<SpecFault>> + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
-    let (store, fact) = (request.rest.blobs.clone(), submission.fact.clone());
+    let store = request.rest.blobs.clone();
+    let fact = submission.fact.clone();
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     let runtime = tokio::runtime::Handle::current();

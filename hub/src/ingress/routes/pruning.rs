@@ -49,7 +49,8 @@ pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 fn status(hub: &Hub) -> Pruning {
-    let (local, logged) = (hub.log().pruned(), hub.read(|world| world.cluster.pruned().last));
+    let local = hub.log().pruned();
+    let logged = hub.read(|world| world.cluster.pruned().last);
     Pruning { pruned_index: local.0, pending: local < logged, prunable: None }
 }
 
@@ -72,7 +73,9 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
     let (pruned, archived) = hub.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
     let mut segments = hub.log().segments(pruned);
     segments.retain(|segment| segment.last() <= archived);
-    let (mut count, mut limit, mut last) = (0, segments.len(), None);
+    let mut count = 0;
+    let mut limit = segments.len();
+    let mut last = None;
     while count < limit {
         let middle = usize::midpoint(count, limit);
         match end_time(hub, &segments[middle]).await? {

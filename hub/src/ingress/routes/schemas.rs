@@ -6,7 +6,8 @@ use serde_json::{Map, Value, json};
 
 /// Adds a schema for each kind's spec and references them from `JobRequest`.
 pub fn add_specs(schemas: &mut Value) {
-    let (mut references, mut kinds) = (Vec::new(), Vec::new());
+    let mut references = Vec::new();
+    let mut kinds = Vec::new();
     for kind in forge_adapters::descriptions() {
         let name = schema_name(kind.name) + "Spec";
         references.push(json!({"$ref": format!("#/components/schemas/{name}")}));

@@ -61,7 +61,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     let now = |w: &World| (EventIndex(w.head.events), w.ledger.balance(account));
     let (head, mut balance) = view.read(now);
     let mut history = History::new(&request, &view, account, head);
-    let (mut closing, mut entries) = (balance, Vec::new());
+    let mut closing = balance;
+    let mut entries = Vec::new();
     'back: while history.is_open() {
         for change in history.next().await? {
             if Some(change.at) < from {
@@ -148,7 +149,8 @@ impl Change {
         let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
         let job = event.subject.clone().filter(|subject| subject.parse::<JobId>().is_ok());
         let reference = event.data.reference().map(String::from);
-        let (index, at) = (event.place.index, event.place.at);
+        let index = event.place.index;
+        let at = event.place.at;
         (amount != 0).then_some(Change { index, at, event: event.name, amount, job, reference })
     }
 
@@ -177,7 +179,8 @@ struct History<'r> {
 
 impl<'r> History<'r> {
     fn new(request: &'r ApiRequest, view: &'r View, account: Account, upto: EventIndex) -> History<'r> {
-        let (mut job, mut project) = (None, None);
+        let mut job = None;
+        let mut project = None;
         let types = match account {
             Account::ProjectAvailable(id) => {
                 project = Some(id);

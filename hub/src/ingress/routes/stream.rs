@@ -82,7 +82,8 @@ impl EventFilter {
             let record = view.retired_job(job)?;
             view.read(|world| {
                 for (index, event) in events {
-                    let (place, by) = (EventPlace::of(index, batch), origin(index));
+                    let place = EventPlace::of(index, batch);
+                    let by = origin(index);
                     let project = record.as_ref().map(|record| record.job.project());
                     if self.project.is_none() || self.project == project.or_else(|| world.project_of(index, event)) {
                         shown.push(match &record {
@@ -213,10 +214,12 @@ pub async fn page_back(
     let mut events = Vec::new();
     let mut length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
     for range in rest.history.event_ranges(after, filter.search()).rev() {
-        let (before, mut upto) = (EventIndex(range.start() - 1), upto.min(EventIndex(*range.end())));
+        let before = EventIndex(range.start() - 1);
+        let mut upto = upto.min(EventIndex(*range.end()));
         while upto > before && events.len() <= limit {
             let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
-            let (mut window, mut next) = (Vec::new(), from);
+            let mut window = Vec::new();
+            let mut next = from;
             let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
             while let Some(batch) = batches.next().await {
                 let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
@@ -230,7 +233,8 @@ pub async fn page_back(
                 );
             }
             events.extend(window.into_iter().rev());
-            (upto, length) = (next, (length * BACK_GROWTH).min(BACK_EVENTS_MAX));
+            upto = next;
+            length = (length * BACK_GROWTH).min(BACK_EVENTS_MAX);
         }
         if events.len() > limit {
             break;
@@ -361,7 +365,8 @@ impl EventStream {
                 }
                 None => {
                     self.cursor = self.cursor.max(*end);
-                    (self.history, self.reads) = (None, None);
+                    self.history = None;
+                    self.reads = None;
                     if self.until_terminal && self.job_has_ended() {
                         self.end();
                     }

@@ -29,7 +29,8 @@ use std::sync::Arc;
     params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for all of its jobs to finish. Cannot be combined with `at`")),
     responses((status = 200, body = Sweep)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let (project, wait) = (request.project()?, LongPoll::parse(&request)?);
+    let project = request.project()?;
+    let wait = LongPoll::parse(&request)?;
     let view = request.view().await?;
     if let Some(wait) = wait {
         if view.is_past() {
@@ -46,7 +47,9 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.recheck_key()?;
     }
     let view = Arc::new(view.fixed());
-    let (hub, store, pinned) = (request.hub().clone(), request.rest.blobs.clone(), view.clone());
+    let hub = request.hub().clone();
+    let store = request.rest.blobs.clone();
+    let pinned = view.clone();
     let runtime = tokio::runtime::Handle::current();
     let build = move |meter: &Meter| {
         let blobs = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);

@@ -72,7 +72,8 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
             part.map_or_else(|| cursor.nothing(LogSource::Unreachable), |part| cursor.chunk(LogSource::Live, part))
         }
         None => {
-            let (hub, project) = (request.hub().clone(), found.project);
+            let hub = request.hub().clone();
+            let project = found.project;
             let read = spawn_blocking(move || hub.retired().scan(|reader| recorded(reader, &found, only))).await;
             match read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)? {
                 Recorded::Result(attempt, result) => {

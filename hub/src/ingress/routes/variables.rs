@@ -46,12 +46,14 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
     }
     let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
     spec["env"] = env.keys().map(|name| (name.as_str(), HIDDEN)).collect();
-    let (key, contents) = (request.key, encoding::encode(&Variables { salt: request.salt(), env }));
+    let key = request.key;
+    let contents = encoding::encode(&Variables { salt: request.salt(), env });
     let upload = move |view: View<'_>| view.upload(key, None, &mut [Ok(contents.clone())].into_iter());
     spec["env_values"] = json!(with_view(request, fact, upload).await?);
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version).expect("it has checked the spec");
     let checked = adapter.check_spec(&spec, None).expect("hiding its values leaves a spec valid");
-    (fact.spec, fact.inputs) = (checked.spec, checked.inputs);
+    fact.spec = checked.spec;
+    fact.inputs = checked.inputs;
     Ok(())
 }
 
@@ -60,7 +62,8 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
 /// # Errors
 /// Any error from the blob store.
 pub async fn reveal(request: &ApiRequest, id: JobId, job: &Job) -> Result<Option<Value>, ApiError> {
-    let (Environment { env, env_values }, project) = (Environment::of(&job.submitted), job.project());
+    let Environment { env, env_values } = Environment::of(&job.submitted);
+    let project = job.project();
     let is_held = |digest| request.hub().read(|world| world.tenants.blobs().is_held_by(project, &digest, id));
     if job.by.key != Some(request.key) || !env_values.is_some_and(is_held) {
         return Ok(None);
@@ -78,7 +81,8 @@ async fn with_view<T: Send + 'static>(
     &JobSubmitted { project, .. }: &JobSubmitted,
     call: impl Fn(View<'_>) -> Result<T, Fault> + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
-    let (store, runtime) = (request.rest.blobs.clone(), Handle::current());
+    let store = request.rest.blobs.clone();
+    let runtime = Handle::current();
     let work = move |meter: &Meter| call(View::new(&store, runtime.clone(), meter.stop(), project, None));
     Ok(work::run(request, Some(project), work)
         .await?

@@ -18,7 +18,8 @@ fn ca_params() -> CertificateParams {
 }
 
 fn company(change: impl FnOnce(&mut CertificateParams)) -> RestCa {
-    let (mut params, key) = (ca_params(), KeyPair::generate().expect("generate a key"));
+    let mut params = ca_params();
+    let key = KeyPair::generate().expect("generate a key");
     change(&mut params);
     RestCa { certificate: params.self_signed(&key).expect("sign").pem(), key: key.serialize_pem() }
 }
@@ -58,7 +59,8 @@ fn certificates_are_issued_from_a_generated_or_supplied_ca() {
 
 #[test]
 fn unusable_ca_is_rejected() {
-    let (ca, other) = (company(|_| {}), company(|_| {}));
+    let ca = company(|_| {});
+    let other = company(|_| {});
     let leaked = format!("{}{}", ca.certificate, ca.key);
     for (ca, expected) in [
         (RestCa { key: other.key, ..ca.clone() }, "does not match"),

@@ -149,7 +149,8 @@ impl Log for ExportedLog {
         if self.snapshot.is_some() && from <= self.pruned() {
             return stream::iter([Err(ReadError::Pruned { last: self.pruned() })]).boxed();
         }
-        let (file, batches) = (self.file.clone(), self.batches.clone());
+        let file = self.file.clone();
+        let batches = self.batches.clone();
         let first = batches.partition_point(|(last, _)| *last < from.0);
         let read = move |at: usize| {
             let start = batches[at].1;

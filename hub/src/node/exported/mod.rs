@@ -46,7 +46,8 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let log: Arc<dyn Log> = Arc::new(log.map_err(std::io::Error::other)?);
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
-    let (label, secret) = ("export", clock.random());
+    let label = "export";
+    let secret = clock.random();
     // The key is created by one more event, which exists only in memory.
     let id = KeyId(world.head.events + 1);
     let scopes = SCOPES.to_vec();

@@ -113,7 +113,8 @@ impl BackupSource {
     pub fn start(&self) -> Option<mpsc::Receiver<Bytes>> {
         let permit = self.running.clone().try_acquire_owned().ok()?;
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-        let (source, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let source = self.clone();
+        let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let mut out = Sender::new(|chunk| {

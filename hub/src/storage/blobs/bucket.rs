@@ -244,7 +244,8 @@ impl Bucket {
     /// [`StoreError`], for example if there are no credentials.
     pub async fn signed_url(&self, digest: &Digest, ttl: Duration) -> Result<String, StoreError> {
         let signer = self.signer.as_ref().ok_or_else(|| StoreError::Settings("this store cannot sign URLs".into()))?;
-        let (key, ttl) = (self.key(digest), ttl.max(Duration::from_secs(1)));
+        let key = self.key(digest);
+        let ttl = ttl.max(Duration::from_secs(1));
         Ok(within(REQUEST_TIMEOUT, signer.signed_url(axum::http::Method::GET, &key, ttl)).await?.to_string())
     }
 
@@ -269,7 +270,8 @@ impl Bucket {
         let permit = timeout(PART_TIMEOUT, self.sending.acquire()).await.map_err(|_| StoreError::Busy)?;
         let _permit = permit.expect("the semaphore is never closed");
         let file = transfer::open(dir, digest).await?;
-        let (bytes, key) = (file.bytes(), self.key(&digest));
+        let bytes = file.bytes();
+        let key = self.key(&digest);
         let attributes = Attributes::from_iter([(Attribute::ContentType, "application/octet-stream")]);
         if bytes <= PART_BYTES as u64 {
             let contents = transfer::read(&file, 0..bytes, PART_BYTES as u64).await?;
@@ -323,7 +325,8 @@ impl Bucket {
         if bytes <= PART_BYTES as u64 {
             return Ok(None);
         }
-        let (key, length) = (self.hashes_key(&digest), bytes.div_ceil(BLOCK_BYTES) * size_of::<BlockHash>() as u64);
+        let key = self.hashes_key(&digest);
+        let length = bytes.div_ceil(BLOCK_BYTES) * size_of::<BlockHash>() as u64;
         match within(REQUEST_TIMEOUT, self.store.get_range(&key, 0..length)).await {
             Err(StoreError::Missing) => Ok(None),
             read => Ok(Some(read?.as_chunks().0.to_vec()).filter(|hashes| digest_of(hashes) == Some(digest))),
@@ -431,7 +434,9 @@ mod tests {
 
     #[tokio::test]
     async fn multipart_blob_round_trips_in_full_and_by_range() {
-        let (bucket, from, to) = (Bucket::in_memory(), dir("from"), dir("to"));
+        let bucket = Bucket::in_memory();
+        let from = dir("from");
+        let to = dir("to");
         for count in [0, 11, 3 * PART_BYTES + 5] {
             let blob: Vec<u8> = (0..count as u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
             let (digest, bytes) = from.store(&mut [io::Result::Ok(blob.clone())].into_iter()).expect("disk I/O");
@@ -453,7 +458,8 @@ mod tests {
 
     #[tokio::test]
     async fn corrupt_blobs_fail_to_upload_and_download() {
-        let (bucket, dir) = (Bucket::in_memory(), dir("changed"));
+        let bucket = Bucket::in_memory();
+        let dir = dir("changed");
         let (digest, _) = dir.store(&mut [io::Result::Ok(b"bytes".to_vec())].into_iter()).expect("disk I/O");
         std::fs::write(dir.path(&digest), b"bites").expect("disk I/O");
         assert!(matches!(bucket.put(&dir, digest).await, Err(StoreError::Disk(_))));

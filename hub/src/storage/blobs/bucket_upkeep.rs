@@ -52,7 +52,8 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
 
 /// Uploads blobs that were stored before the object store was configured.
 pub(super) async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> Result<(), StoreError> {
-    let (listing, now) = (dir.clone(), hub.clock().now());
+    let listing = dir.clone();
+    let now = hub.clock().now();
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
         let named = Owner::Cluster.bytes_of(hub, &digest)?.is_some();

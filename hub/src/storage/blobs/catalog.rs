@@ -71,7 +71,8 @@ pub fn visit_all(
     retired: &RetiredJobs,
     mut visit: impl FnMut(Digest, u64) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (blobs, mut previous) = (world.tenants.blobs(), None);
+    let blobs = world.tenants.blobs();
+    let mut previous = None;
     let mut once =
         |(digest, bytes)| if previous.replace(digest) == Some(digest) { Ok(()) } else { visit(digest, bytes) };
     blobs.from(Digest::default()).try_for_each(&mut once)?;

@@ -109,7 +109,8 @@ impl Bucket {
         if is_recorded(digest).await {
             return Ok(false);
         }
-        let (started, key) = (Instant::now(), self.key(&digest));
+        let started = Instant::now();
+        let key = self.key(&digest);
         let work = async {
             self.store.put(&self.mark(&digest), "forge".into()).await?;
             let Some(meta) = self.meta(&key).await? else { return Ok(false) };

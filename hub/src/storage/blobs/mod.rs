@@ -160,11 +160,13 @@ impl BlobStore {
     /// # Errors
     /// [`BlobError`]. The local file is kept for [`SWEEP_GRACE`], so retrying is cheap.
     pub async fn record(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
-        let (dir, digest) = (self.dir()?, blob.digest);
+        let dir = self.dir()?;
+        let digest = blob.digest;
         let _pin = dir.pin(digest);
         dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
         let Some(bucket) = self.bucket() else {
-            let (bytes, voters) = (blob.bytes, || settled_voters(&self.hub.log().status()));
+            let bytes = blob.bytes;
+            let voters = || settled_voters(&self.hub.log().status());
             let before = voters();
             peers::replicate(self, digest, bytes).await?;
             let committed = self.commit(by, blob).await?;
@@ -175,7 +177,8 @@ impl BlobStore {
             return Ok(committed);
         };
         let put = async || -> Result<(), BlobError> {
-            let (bucket, dir) = (bucket.clone(), dir.clone());
+            let bucket = bucket.clone();
+            let dir = dir.clone();
             // Spawned so that the upload completes even if the caller is cancelled.
             Ok(tokio::spawn(async move { bucket.put(&dir, digest).await }).await.map_err(io::Error::other)??)
         };

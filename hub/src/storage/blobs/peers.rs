@@ -123,7 +123,8 @@ async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<
 
 /// Waits for any concurrent transfer of this blob to finish or to stall. In that case, the caller finds the blob still busy.
 pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
-    let (mut received, mut since) = (0, Instant::now());
+    let mut received = 0;
+    let mut since = Instant::now();
     while dir.is_busy(OWNER, digest) && since.elapsed() < FRAME_TIMEOUT {
         tokio::time::sleep(BUSY_POLL_INTERVAL).await;
         if std::mem::replace(&mut received, dir.uploaded(OWNER, digest)) != received {
@@ -213,7 +214,8 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
     let needed = voters.len() / 2 + 1;
-    let (own, mut possible) = (usize::from(voters.contains(&node)), voters.len());
+    let own = usize::from(voters.contains(&node));
+    let mut possible = voters.len();
     let (sender, mut outcomes) = mpsc::channel(needed);
     for voter in voters.iter().copied().filter(|voter| *voter != node) {
         tokio::spawn(keep_pushing(store.clone(), voter, (digest, bytes), sender.clone()));
@@ -238,9 +240,11 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
 
 /// Fetches a blob from the first node that offers it. A removed node is asked too, until it has left the Raft group.
 pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, BlobError> {
-    let (hub, dir) = (&store.hub, store.dir()?);
+    let hub = &store.hub;
+    let dir = store.dir()?;
     let others = hub.log().status().members.into_iter().map(|member| member.node).filter(|node| *node != hub.node());
-    let (mut tries, mut unreachable) = (BTreeMap::from_iter(others.map(|node| (node, 0))), 0);
+    let mut tries = BTreeMap::from_iter(others.map(|node| (node, 0)));
+    let mut unreachable = 0;
     loop {
         wait_for_transfer(dir, &digest).await;
         if let Some(bytes) = dir.bytes(&digest)? {

@@ -71,8 +71,12 @@ struct Repair<'a> {
 impl Repair<'_> {
     /// Makes one pass, and returns the pause before the next.
     async fn pass(&mut self, mut found: BlobHealth) -> io::Result<Duration> {
-        let (store, hub, started) = (self.store, &self.store.hub, Instant::now());
-        let (before, shared, dir) = (hub.blob_health(), store.clone(), self.dir.clone());
+        let store = self.store;
+        let hub = &self.store.hub;
+        let started = Instant::now();
+        let before = hub.blob_health();
+        let shared = store.clone();
+        let dir = self.dir.clone();
         let is_routine = before.is_synced() && before.voters == found.voters;
         if let Some(bucket) = store.bucket().filter(|_| before.voters.is_none())
             && let Err(error) = super::bucket_upkeep::upload_local_blobs(hub, self.dir, &bucket).await
@@ -96,8 +100,10 @@ impl Repair<'_> {
             Ok((found, missing))
         })
         .await?;
-        let (pause, has_more) = (started.elapsed() * PAUSE_FACTOR, found.missing_count > missing.len() as u64);
-        let (blocked_count, lost_count) = (before.blocked_count.min(found.missing_count), self.dir.lost_count() as u64);
+        let pause = started.elapsed() * PAUSE_FACTOR;
+        let has_more = found.missing_count > missing.len() as u64;
+        let blocked_count = before.blocked_count.min(found.missing_count);
+        let lost_count = self.dir.lost_count() as u64;
         hub.update_blob_health(|health| {
             *health = BlobHealth { blocked_count, lost_count, error: before.error, ..found }
         });
@@ -119,14 +125,15 @@ impl Repair<'_> {
     /// Returns how many of the blobs were copied.
     async fn fetch(&self, missing: Vec<(Digest, u64)>) -> u64 {
         let fetches = missing.into_iter().map(|(digest, bytes)| async move { (bytes, self.store.fetch(digest).await) });
-        let (mut fetches, mut copied, mut blocked) =
-            (futures::stream::iter(fetches).buffer_unordered(FETCHES_MAX), 0, 0);
+        let mut fetches = futures::stream::iter(fetches).buffer_unordered(FETCHES_MAX);
+        let mut copied = 0;
+        let mut blocked = 0;
         while let Some((bytes, fetched)) = fetches.next().await {
             copied += u64::from(fetched.is_ok());
             self.store.hub.update_blob_health(|health| match fetched {
                 Ok(_) | Err(BlobError::Missing { unreachable: 0, .. }) => {
-                    (health.missing_count, health.missing_bytes) =
-                        (health.missing_count - 1, health.missing_bytes - bytes);
+                    health.missing_count -= 1;
+                    health.missing_bytes -= bytes;
                     health.blocked_count = blocked;
                 }
                 Err(error) => {
@@ -161,7 +168,8 @@ fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) 
             dir.quarantine(&digest)?;
         }
         if stored != Some(bytes) && !is_arriving && !dir.is_lost(&digest) {
-            (health.missing_count, health.missing_bytes) = (health.missing_count + 1, health.missing_bytes + bytes);
+            health.missing_count += 1;
+            health.missing_bytes += bytes;
             missing.extend((missing.len() < MISSING_MAX).then_some((digest, bytes)));
         }
         Ok(())

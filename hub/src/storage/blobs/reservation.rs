@@ -124,12 +124,14 @@ impl Reservation {
         if self.reserved_bytes.is_some_and(|reserved| bytes <= reserved) {
             return Ok(());
         }
-        let (hub, project) = (&self.store.hub, self.project);
+        let hub = &self.store.hub;
+        let project = self.project;
         let error = |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
         // The state is read under the lock. Otherwise another blob could be recorded and released unnoticed.
         let mut claims = self.store.claims();
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
-        let (new, mut attempt) = (UploadLimit { blobs: (!is_part).into(), bytes }, None);
+        let new = UploadLimit { blobs: (!is_part).into(), bytes };
+        let mut attempt = None;
         if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
             let room = hub.read(|w| w.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;

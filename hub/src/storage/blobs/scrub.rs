@@ -55,7 +55,9 @@ async fn remove_damaged(
     metrics: &Metrics,
     stop: &CancellationToken,
 ) -> io::Result<()> {
-    let (dir, clock, stop) = (dir.clone(), hub.clock().clone(), stop.clone());
+    let dir = dir.clone();
+    let clock = hub.clock().clone();
+    let stop = stop.clone();
     let work = move || {
         let stats = verify_files(&dir, kv.as_deref(), &clock, || stop.is_cancelled())?;
         let indexed = kv.and_then(|kv| kv.blob_count().ok()).unwrap_or(0);

@@ -60,7 +60,9 @@ async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
 
 /// Deletes unrecorded files and abandoned uploads, and returns how long it took to list them.
 async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
-    let (started, listed, reader) = (Instant::now(), dir.clone(), hub.clone());
+    let started = Instant::now();
+    let listed = dir.clone();
+    let reader = hub.clone();
     let list = move || {
         listed.remove_old_uploads(reader.clock().now())?;
         listed.strays(|digest| is_known(&reader, digest))
@@ -69,7 +71,8 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     let as_of = Instant::now();
     // This node may be lagging, so catch up before deleting anything.
     if unrecorded.is_empty() || hub.barrier().await.is_ok() {
-        let (dir, hub) = (dir.clone(), hub.clone());
+        let dir = dir.clone();
+        let hub = hub.clone();
         let remove = move || dir.remove_unpinned(&Vec::from_iter(confirm(&hub, unrecorded)?), as_of);
         if let removed @ 1.. = spawn_blocking(remove).await.map_err(io::Error::other)?? {
             debug!(removed, "deleted unreferenced blobs from disk");
@@ -87,7 +90,8 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     loop {
         sleep(pause).await;
         let Some(bucket) = store.bucket() else { return };
-        let (count, started) = (hub.read(|world| world.tenants.blobs().removed_count()), Instant::now());
+        let count = hub.read(|world| world.tenants.blobs().removed_count());
+        let started = Instant::now();
         let is_clean = swept.is_some_and(|(seen, at)| seen == count && started < at + BUCKET_INTERVAL);
         if !hub.is_leader() || is_clean || dir.is_sweep_paused() {
             continue;
@@ -111,7 +115,8 @@ async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), 
         return Ok((listing, true));
     }
     sleep(SWEEP_GRACE).await;
-    let (reader, listed) = (hub.clone(), unrecorded.iter().map(|(digest, _)| *digest).collect());
+    let reader = hub.clone();
+    let listed = unrecorded.iter().map(|(digest, _)| *digest).collect();
     let confirmed = super::transfer::blocking(move || confirm(&reader, listed)).await?;
     unrecorded.retain(|(digest, _)| confirmed.contains(digest));
     let hub = hub.clone();

@@ -41,7 +41,8 @@ pub(super) async fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<Arc<B
 
 /// Reads and verifies the start of `range`, up to the next multiple of `step_bytes`.
 pub(super) async fn read(file: &Arc<BlobFile>, range: Range<u64>, step_bytes: u64) -> io::Result<Bytes> {
-    let (file, end) = (file.clone(), range.end.min((range.start + 1).next_multiple_of(step_bytes)));
+    let file = file.clone();
+    let end = range.end.min((range.start + 1).next_multiple_of(step_bytes));
     blocking(move || file.read(range.start..end)).await
 }
 
@@ -110,7 +111,8 @@ async fn write<T: Send + 'static>(
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
     let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
-    let (target, owner) = (dir.clone(), owner.to_owned());
+    let target = dir.clone();
+    let owner = owner.to_owned();
     let writing = spawn_blocking(move || {
         let mut upload = target.upload(&owner, digest, from)?;
         while let Some(part) = block_on(&Handle::current(), queue.recv()) {
@@ -121,7 +123,8 @@ async fn write<T: Send + 'static>(
         }
         Err(UploadError::Cut)
     });
-    let (mut parts, mut rest) = (pin!(parts), Bytes::new());
+    let mut parts = pin!(parts);
+    let mut rest = Bytes::new();
     let failure = loop {
         let (batch, end) = next_batch(&mut parts, &mut rest).await;
         if to_disk.send(Some(batch)).await.is_err() {

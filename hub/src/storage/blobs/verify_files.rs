@@ -43,7 +43,9 @@ pub fn verify_files(
     if interrupted.is_none() {
         with_kv(&mut kv, |kv| kv.start_scrub(now));
     }
-    let (mut stats, mut entries, mut unsaved_bytes) = (VerifiedFiles::default(), Vec::new(), 0);
+    let mut stats = VerifiedFiles::default();
+    let mut entries = Vec::new();
+    let mut unsaved_bytes = 0;
     for (digest, _) in dir.list(clock.now())? {
         if stop() {
             save_progress(&mut kv, &mut entries);
@@ -51,7 +53,8 @@ pub fn verify_files(
         }
         // The file may have been deleted since it was listed.
         let Some(meta) = if_exists(fs::metadata(dir.path(&digest)))? else { continue };
-        let (bytes, changed) = (meta.len(), changed_at(&meta));
+        let bytes = meta.len();
+        let changed = changed_at(&meta);
         let known = with_kv(&mut kv, |kv| kv.verified(&digest)).flatten();
         let is_known = |v: Verified| (v.bytes, v.changed) == (bytes, changed) && v.at >= started && v.at <= clock.now();
         if known.is_some_and(is_known) {
@@ -143,7 +146,8 @@ mod tests {
     #[test]
     fn interrupted_verification_resumes() {
         let (root, dir, digests) = three_blobs("cut");
-        let (path, clock) = (root.join("kv.redb"), clock());
+        let path = root.join("kv.redb");
+        let clock = clock();
         let calls = Cell::new(0);
         let stop = || calls.replace(calls.get() + 1) >= 2;
         let kv = Kv::open(&path).expect("disk I/O");
@@ -167,7 +171,8 @@ mod tests {
     #[test]
     fn modified_file_is_reverified_and_quarantined_if_corrupt() {
         let (root, dir, digests) = three_blobs("flip");
-        let (kv, clock) = (Kv::open(&root.join("kv.redb")).expect("disk I/O"), clock());
+        let kv = Kv::open(&root.join("kv.redb")).expect("disk I/O");
+        let clock = clock();
         let calls = Cell::new(0);
         verify_files(&dir, Some(&kv), &clock, || calls.replace(calls.get() + 1) >= 2).expect("disk I/O");
         let verified = |d: &&Digest| kv.verified(d).expect("disk I/O").is_some();
@@ -183,7 +188,8 @@ mod tests {
     #[test]
     fn corrupt_database_is_replaced() {
         let (root, dir, _) = three_blobs("anew");
-        let (path, clock) = (root.join("kv.redb"), clock());
+        let path = root.join("kv.redb");
+        let clock = clock();
         fs::write(&path, b"no database at all").expect("disk I/O");
         let kv = Kv::open(&path).expect("recreate database");
         let stats = verify_files(&dir, Some(&kv), &clock, || false).expect("disk I/O");

@@ -104,14 +104,16 @@ impl<'h> View<'h> {
 
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
     fn read_local(&self, digest: &Digest, mut at: u64, mut buffer: &mut [u8]) -> io::Result<()> {
-        let (mut open, mut verified) = (self.open.borrow_mut(), self.verified.borrow_mut());
+        let mut open = self.open.borrow_mut();
+        let mut verified = self.verified.borrow_mut();
         let file = match open.iter().rposition(|(known, _)| known == digest).and_then(|at| open.remove(at)) {
             Some((_, file)) => file,
             None => BlobFile::open(self.store.dir().map_err(io::Error::other)?, *digest)?,
         };
         while !buffer.is_empty() {
             let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - at % BLOCK_BYTES) as usize));
-            let (block, end) = ((*digest, at / BLOCK_BYTES), at.saturating_add(part.len() as u64));
+            let block = (*digest, at / BLOCK_BYTES);
+            let end = at.saturating_add(part.len() as u64);
             if !verified.contains(&block) || file.read_again(at, part).is_err() {
                 part.copy_from_slice(&file.read(at..end)?);
                 if verified.len() == VERIFIED_MAX {
@@ -119,7 +121,8 @@ impl<'h> View<'h> {
                 }
                 verified.insert(block);
             }
-            (at, buffer) = (end, rest);
+            at = end;
+            buffer = rest;
         }
         if open.len() == OPEN_MAX {
             open.pop_front();
@@ -213,7 +216,8 @@ impl<'h> View<'h> {
         let project = self.project;
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        let (is_private, name) = (name.is_none(), name.and_then(forge_api::file::sanitize));
+        let is_private = name.is_none();
+        let name = name.and_then(forge_api::file::sanitize);
         let media_type = forge_api::file::media_type(None, name.as_deref());
         let blob = BlobRecorded {
             project,
@@ -274,7 +278,8 @@ impl Blobs for View<'_> {
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         let (project, Some(job)) = (self.project, self.job) else {
-            let (mut hasher, mut bytes) = (blake3::Hasher::new(), 0);
+            let mut hasher = blake3::Hasher::new();
+            let mut bytes = 0;
             for part in parts {
                 let part = part?;
                 hasher.update(&part);
@@ -293,7 +298,8 @@ impl Blobs for View<'_> {
 
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
         let missing = || Fault::new("blob-missing", format!("output `{name}` is not a blob of the job"));
-        let (project, job) = (self.project, self.job.ok_or_else(missing)?);
+        let project = self.project;
+        let job = self.job.ok_or_else(missing)?;
         let is_held = self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, digest, job));
         let bytes = self.recorded_bytes(digest).filter(|_| is_held).ok_or_else(missing)?;
         let name = forge_api::file::sanitize(name).ok_or_else(missing)?;

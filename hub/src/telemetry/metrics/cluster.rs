@@ -35,7 +35,8 @@ impl ClusterReadings {
         }
         let kinds = hub.adapters().kinds();
         // Cloning is cheap and lets the log make progress during the scan.
-        let (world, retired) = (hub.read(World::clone), hub.retired().clone());
+        let world = hub.read(World::clone);
+        let retired = hub.retired().clone();
         // The task holds the lock even if the caller is cancelled, so scans never overlap.
         let counting = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
@@ -113,7 +114,8 @@ impl Counts {
             }
             if let Some(reason) = reasons.of(id, job) {
                 let (jobs, shards) = self.queue.entry(reason).or_default();
-                (*jobs, *shards) = (*jobs + 1, *shards + queued);
+                *jobs += 1;
+                *shards += queued;
             }
         }
         self.jobs.extend(jobs.into_iter().map(|((kind, state), count)| ((kind.to_string(), state), count)));

@@ -36,7 +36,8 @@ impl<'a> NodeState<'a> {
     pub fn readings(&self) -> Readings {
         let mut all = Readings::default();
         let labels = ["version", "rules_version", "node", "cluster"];
-        let (node, cluster) = (self.status.node.to_string(), self.cluster.hex());
+        let node = self.status.node.to_string();
+        let cluster = self.cluster.hex();
         let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
         self.add_log(&mut all);

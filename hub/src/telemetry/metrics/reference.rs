@@ -73,7 +73,8 @@ fn rows(text: &str) -> BTreeMap<String, String> {
 }
 
 fn tables() -> String {
-    let (open, mut others) = (rows(&sample(false)), rows(&sample(true)));
+    let open = rows(&sample(false));
+    let mut others = rows(&sample(true));
     others.retain(|name, _| !open.contains_key(name));
     let table = |rows: BTreeMap<String, String>| {
         let rows: String = rows.into_values().collect();

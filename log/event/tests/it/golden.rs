@@ -47,7 +47,8 @@ fn events_round_trip() {
 fn frames_and_hashes_match_the_golden_file() {
     let batch = samples::batch();
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..batch.clone() };
-    let (frame, nothing) = (codec::encode_batch(&batch), codec::encode_batch(&empty));
+    let frame = codec::encode_batch(&batch);
+    let nothing = codec::encode_batch(&empty);
     let head = batch.expected.after(&frame, batch.len());
     let header = Header { magic: archive::MAGIC, cluster: Digest([6; 32]), before: batch.expected };
     let trailer = Trailer { batches: 1, events: batch.len(), head };

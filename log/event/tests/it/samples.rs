@@ -77,7 +77,9 @@ fn paid() -> Vec<PaidResults> {
 
 /// One event of each type, in encoding order.
 pub fn events() -> Vec<Event> {
-    let (job, agent, node) = (JobId(1842), AgentId(37), NodeId(2));
+    let job = JobId(1842);
+    let agent = AgentId(37);
+    let node = NodeId(2);
     let share = |num| Rate { num, den: 100 };
     let mut events: Vec<Event> = vec![
         LeaderStarted { node, term: 7, wall: Timestamp(1_795_428_843_221), extend_ms: 10_400 }.into(),

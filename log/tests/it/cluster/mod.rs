@@ -114,7 +114,8 @@ async fn learner_joins_by_snapshot_and_completes_its_archive() {
     within(count.wait_for(|count| *count as usize >= segments.len())).await.expect("the log is running");
     assert_eq!(second.log.segments(EventIndex(0))[..segments.len()], segments);
     for (from, to) in [(1, head.events), (1, 7), (33, 34), (head.events - 1, head.events), (40, 200)] {
-        let (from, to) = (EventIndex(from), EventIndex(to));
+        let from = EventIndex(from);
+        let to = EventIndex(to);
         let bytes = rig::export(&first, from, to).await;
         assert_eq!(bytes, rig::export(&second, from, to).await, "{from} to {to}");
         rig::verify_export(&bytes);
@@ -156,7 +157,8 @@ async fn batch_that_does_not_follow_the_head_is_ignored() {
         "{response:?}"
     );
     let [one, two] = [frame(head, 1, 64, 1), frame(head, 1, 64, 2)];
-    let (one, two) = (node.log.append(term, one), node.log.append(term, two));
+    let one = node.log.append(term, one);
+    let two = node.log.append(term, two);
     let after = match (within(one).await, within(two).await) {
         (Appended::Committed { head, .. }, Appended::Rejected(AppendRejection::Ignored { head: seen })) => {
             assert_eq!(head, seen);
@@ -275,7 +277,9 @@ async fn relay_without_end(server: SocketAddr, answered: mpsc::Sender<()>) -> So
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("bind");
     let address = socket.local_addr().expect("bind");
     tokio::spawn(async move {
-        let (mut client, mut packet, mut answered) = (None, vec![0; 65_536], Some(answered));
+        let mut client = None;
+        let mut packet = vec![0; 65_536];
+        let mut answered = Some(answered);
         while let Ok((length, from)) = socket.recv_from(&mut packet).await {
             // The type of a long header (RFC 9000, section 17.2): 3 is Retry.
             let is_retry = packet[0] & 0xf0 == 0xf0;
@@ -299,7 +303,8 @@ async fn relay_without_end(server: SocketAddr, answered: mpsc::Sender<()>) -> So
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hub_link_carries_frames_both_ways() {
     let cluster = Cluster::new();
-    let (one, mut two) = (cluster.start_new(1).await, cluster.start_new(2).await);
+    let one = cluster.start_new(1).await;
+    let mut two = cluster.start_new(2).await;
     let mut link = within(one.transport.open(two.id, LinkKind::Forward)).await.expect("open a link");
     let large = vec![7u8; 1 << 20];
     link.send(large.clone().into()).await.expect("send");

@@ -37,7 +37,8 @@ impl Transport for Wire {
         Box::pin(async move {
             sleep(Duration::from_millis(1)).await;
             let inbox = inbox.ok_or(io::ErrorKind::NotConnected)?;
-            let ((to_there, at_there), (to_here, at_here)) = (mpsc::channel(64), mpsc::channel(64));
+            let (to_there, at_there) = mpsc::channel(64);
+            let (to_here, at_here) = mpsc::channel(64);
             let here = Link::new(Box::new(Sending(to_there)), Box::new(Receiving(at_here)));
             let there = Link::new(Box::new(Sending(to_here)), Box::new(Receiving(at_there)));
             inbox.try_send(Incoming { from, kind, link: there }).map_err(|_| io::ErrorKind::NotConnected)?;
@@ -172,7 +173,8 @@ fn run(seed: u64) -> Vec<String> {
 #[test]
 fn runs_with_the_same_seed_are_identical() {
     for seed in [1, 2] {
-        let (one, two) = (run(seed), run(seed));
+        let one = run(seed);
+        let two = run(seed);
         if let Some(index) = one.iter().zip(&two).position(|(a, b)| a != b) {
             panic!("seed {seed} differs at {index}: {:?} and {:?}", one[index], two[index]);
         }
@@ -236,7 +238,8 @@ async fn one(node: &Node) -> u64 {
 async fn appends_are_rejected_before_the_disk_is_full() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let files = small_disk(folder.path(), true);
-    let (disk, switch) = (VirtualDisk::new(1), Switch::default());
+    let disk = VirtualDisk::new(1);
+    let switch = Switch::default();
     let node = start_with(1, files.clone(), 1 << 20, Arc::new(Tally::default()), disk, &switch).await;
     let term = one(&node).await;
     let head = match node.log.append(term, frame(Head::default(), 1, 64, 0)).await {
@@ -259,7 +262,8 @@ async fn appends_are_rejected_before_the_disk_is_full() {
 async fn file_system_without_preallocation_does_not_count_as_full() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let files = small_disk(folder.path(), false);
-    let (disk, switch) = (VirtualDisk::new(1), Switch::default());
+    let disk = VirtualDisk::new(1);
+    let switch = Switch::default();
     let node = start_with(1, files.clone(), 1 << 20, Arc::new(Tally::default()), disk, &switch).await;
     let term = one(&node).await;
     let taken = node.log.append(term, frame(Head::default(), 1, 64, 0)).await;
@@ -277,7 +281,8 @@ async fn file_system_without_preallocation_does_not_count_as_full() {
 async fn write_error_poisons_the_store() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
-    let (disk, switch) = (VirtualDisk::new(1), Switch::default());
+    let disk = VirtualDisk::new(1);
+    let switch = Switch::default();
     let node = start_with(1, files.clone(), 0, Arc::new(Tally::default()), disk.clone(), &switch).await;
     let term = one(&node).await;
     disk.cut_after(0);
@@ -295,7 +300,8 @@ async fn write_error_poisons_the_store() {
 async fn single_node_recovers_its_batches_after_a_restart() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
-    let (disk, switch) = (VirtualDisk::new(1), Switch::default());
+    let disk = VirtualDisk::new(1);
+    let switch = Switch::default();
     let node = start_with(1, files.clone(), 0, Arc::new(Tally::default()), disk.clone(), &switch).await;
     let term = one(&node).await;
     let mut head = Head::default();

@@ -71,7 +71,8 @@ async fn rolled_back_node_does_not_help_to_lose_an_acknowledged_write() {
     let acknowledged = first.machine.counted().head;
     first.log.shutdown().await;
     third.log.shutdown().await;
-    let (second, third) = (storage[1].start(2, &switch).await, copy.start(3, &switch).await);
+    let second = storage[1].start(2, &switch).await;
+    let third = copy.start(3, &switch).await;
     assert!(second.log.read_barrier(SETTLE).await.is_err(), "a leader was elected without the write");
     assert!(third.log.status().repairing);
     third.log.shutdown().await;

@@ -63,8 +63,10 @@ pub fn store(
     is_symmetric: bool,
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
-    let (entry, header) = (dtype.bytes(), Header::c_order(dtype, shape));
-    let (line, buffer) = (cols * entry, if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES });
+    let entry = dtype.bytes();
+    let header = Header::c_order(dtype, shape);
+    let line = cols * entry;
+    let buffer = if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES };
     let tile_count: u64 = bands.iter().map(|band| band.tiles.len() as u64).sum();
     blobs.reserve(2 * buffer.min(header.file_bytes()) + TILE_BYTES * tile_count, OUTPUT)?;
     if line > buffer {

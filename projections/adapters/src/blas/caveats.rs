@@ -32,7 +32,8 @@ struct Census {
 
 impl Census {
     fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<Census, Fault> {
-        let ([count, rows, cols], mut reader) = (view.shape(), view.reader());
+        let [count, rows, cols] = view.shape();
+        let mut reader = view.reader();
         let mut census = Census { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
         for matrix in 0..count {
             reader.scan(matrix, [&(0..rows), &(0..cols)], blobs, &mut |run| {
@@ -76,18 +77,21 @@ pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opt
 pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
     let Some(view) = view.both_triangles() else { return Ok(None) };
     let tolerance = if Dtype::of(view.number) == Some(Dtype::F32) { 1e-4 } else { 1e-8 };
-    let (mut lower, mut upper) = (view.reader(), view.transpose().reader());
+    let mut lower = view.reader();
+    let mut upper = view.transpose().reader();
     // Rounding errors scale with the diagonal, not with an entry, which may be the result of cancellation.
     let mut scales = Vec::new();
     for rows in pieces(0..view.shape()[1], BLOCK_SIDE) {
         for cols in [rows.clone()].into_iter().chain(pieces(0..rows.start, BLOCK_SIDE)) {
-            let (below, above) = (lower.block(0, [&rows, &cols], blobs)?, upper.block(0, [&rows, &cols], blobs)?);
+            let below = lower.block(0, [&rows, &cols], blobs)?;
+            let above = upper.block(0, [&rows, &cols], blobs)?;
             let width = length(&cols) as usize;
             if cols == rows {
                 scales.extend(below.iter().step_by(width + 1).map(|entry| libm::sqrt(entry.abs())));
             }
             for (at, (x, y)) in below.iter().zip(&above).enumerate().filter(|(_, (x, y))| x != y) {
-                let (row, col) = (rows.start as usize + at / width, cols.start as usize + at % width);
+                let row = rows.start as usize + at / width;
+                let col = cols.start as usize + at % width;
                 let is_close = (x - y).abs() <= tolerance * x.abs().max(scales[row] * scales[col]);
                 if col < row && !is_close && x.is_finite() {
                     let detail = format!(
@@ -113,7 +117,8 @@ pub fn of_product(
     findings: Findings,
     blobs: &dyn Blobs,
 ) -> Result<Vec<String>, Fault> {
-    let (dtype, mut warnings) = (dtype_name(product.dtype), Vec::new());
+    let dtype = dtype_name(product.dtype);
+    let mut warnings = Vec::new();
     let fix = if product.dtype == Dtype::F32 { "set `dtype=f64`" } else { "rescale the operands" };
     if findings.is_incomplete {
         for (name, view) in operands {
@@ -129,7 +134,8 @@ pub fn of_product(
     let mut has_underflow = findings.has_underflow;
     if !findings.is_nonzero && product.inner > 0 {
         // Terms that underflow in f64 also vanish from the check.
-        let (a, b) = (largest(product.a)?, largest(product.b)?);
+        let a = largest(product.a)?;
+        let b = largest(product.b)?;
         has_underflow |= a > 0.0 && b > 0.0 && a * b * product.alpha.abs().min(1.0) < f64::MIN_POSITIVE;
     }
     if has_underflow {

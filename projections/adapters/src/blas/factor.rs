@@ -23,11 +23,13 @@ impl Conditioning {
     /// # Errors
     /// If the factor cannot be read.
     pub fn of(factor: MatrixView, blobs: &dyn Blobs) -> Result<Conditioning, Fault> {
-        let (order, mut reader) = (factor.shape()[1], factor.reader());
+        let order = factor.shape()[1];
+        let mut reader = factor.reader();
         let mut z = Vec::with_capacity(order as usize);
         for at in 0..order {
             let row = reader.block(0, [&(at..at + 1), &(0..at + 1)], blobs)?;
-            let (sum, diagonal) = (dot(&z, &row, |entry| entry), row[at as usize]);
+            let sum = dot(&z, &row, |entry| entry);
+            let diagonal = row[at as usize];
             z.push(-(libm::sqrt(dot(&row, &row, |entry| entry)).copysign(sum) + sum) / diagonal);
         }
         // `min` also replaces the NaN that follows an overflow.

@@ -55,9 +55,11 @@ pub fn product(
     blobs: &dyn Blobs,
     wrong: &mut dyn FnMut(u64, u64),
 ) -> Result<Findings, Fault> {
-    let (dtype, mut findings) = (product.dtype, Findings::default());
+    let dtype = product.dtype;
+    let mut findings = Findings::default();
     let has_skipped = each_row(product, tile, output, blobs, |matrix, index, row, is_balanced| {
-        let (cols, magnitude) = (row.cols as f64, row.sum_size.max(row.expected_size));
+        let cols = row.cols as f64;
+        let magnitude = row.sum_size.max(row.expected_size);
         let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
         if is_checked && !row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal())) {
             wrong(matrix, index);
@@ -90,7 +92,9 @@ pub enum Verdict {
 /// # Errors
 /// If a blob cannot be read.
 pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<Verdict, Fault> {
-    let ([_, height, cols], dtype, mut a) = (work.shape(), work.dtype, work.a.reader());
+    let [_, height, cols] = work.shape();
+    let dtype = work.dtype;
+    let mut a = work.a.reader();
     // The entries of column j are at most √(a_ii·a_jj).
     let magnitude = |col: u64| Ok(libm::sqrt(a.block(0, [&(col..col + 1); 2], blobs)?[0].abs()));
     let x = Probe::new(tile).balanced(&work.cols.clone().map(magnitude).collect::<Result<Vec<f64>, Fault>>()?);
@@ -166,7 +170,9 @@ fn each_row(
     blobs: &dyn Blobs,
     mut visit: impl FnMut(u64, u64, &Row, bool),
 ) -> Result<bool, Fault> {
-    let (Product { alpha, beta, inner, .. }, mut x, mut has_skipped) = (*product, Probe::new(target), false);
+    let Product { alpha, beta, inner, .. } = *product;
+    let mut x = Probe::new(target);
+    let mut has_skipped = false;
     let [mut a, mut b, mut target] = [product.a, product.b, target].map(MatrixView::reader);
     let mut c = product.c.map(MatrixView::reader);
     let [mut right, mut sum, mut added, mut found]: [Probe; 4] = Default::default();
@@ -174,7 +180,8 @@ fn each_row(
     let blocks = || cut(&tile.rows).flat_map(|rows| cut(&tile.cols).map(move |cols| (rows.clone(), cols)));
     let within = |range: &Range<u64>, whole: &Range<u64>| range.start - whole.start..range.end - whole.start;
     for (matrix, (rows, cols)) in tile.matrices.clone().flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
-        let (at, place) = (matrix - tile.matrices.start, [&within(&rows, &tile.rows), &within(&cols, &tile.cols)]);
+        let at = matrix - tile.matrices.start;
+        let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
         let magnitudes = column_magnitudes(&mut target, at, place, blobs)?;
         let limit = IMBALANCE_MAX * smallest(&magnitudes);
         // An entry that has rightly overflowed is no longer in proportion to the rest of its column.
@@ -307,7 +314,8 @@ impl Probe {
             let kept: Option<Vec<f64>> = (!x.skipped.is_empty()).then(|| columns(run).map(keep).collect());
             let run = Run { values: kept.as_deref().unwrap_or(run.values), ..run };
             if run.is_column {
-                let (factor, factor_size) = (x.values[run.col], x.sizes[run.col]);
+                let factor = x.values[run.col];
+                let factor_size = x.sizes[run.col];
                 let sums = self.values[run.row..].iter_mut().zip(&mut self.sizes[run.row..]);
                 for ((value, size), entry) in sums.zip(run.values) {
                     *value += entry * factor;
@@ -324,7 +332,8 @@ impl Probe {
 /// Returns the sum of `map(row[i])·x[i]` over `row`, in a fixed order that compilers can vectorize.
 pub(super) fn dot(row: &[f64], x: &[f64], map: impl Fn(f64) -> f64) -> f64 {
     const LANES: usize = 8;
-    let ((rows, row_rest), (xs, x_rest)) = (row.as_chunks::<LANES>(), x[..row.len()].as_chunks::<LANES>());
+    let (rows, row_rest) = row.as_chunks::<LANES>();
+    let (xs, x_rest) = x[..row.len()].as_chunks::<LANES>();
     let mut sums = [0.0; LANES];
     for (row, x) in rows.iter().zip(xs) {
         for lane in 0..LANES {

@@ -45,7 +45,8 @@ impl Grid {
         let [count, rows, cols] = product.shape();
         let entries = target_entries(&product, slots);
         let [height, width] = spec.tile.unwrap_or_else(|| choose_tile(&product, entries));
-        let (height, width) = (height.min(rows), width.min(cols));
+        let height = height.min(rows);
+        let width = width.min(cols);
         if height * width > TILE_ENTRIES_MAX {
             let detail = format!("a {height}×{width} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new("tile-too-large", detail));
@@ -68,7 +69,8 @@ impl Grid {
     /// Yields the number of tiles in each *band*, or row of tiles. Tiles are numbered in row-major order so that
     /// consecutive shards reuse a cached panel of A.
     pub fn band_lengths(&self) -> impl Iterator<Item = u64> + '_ {
-        let ([groups, down, across], [_, height, width]) = (self.counts(), self.tile_shape);
+        let [groups, down, across] = self.counts();
+        let [_, height, width] = self.tile_shape;
         (0..groups * down).map(move |band| match self.lower_only {
             true => ((band + 1) * height).div_ceil(width).min(across),
             false => across,
@@ -81,7 +83,8 @@ impl Grid {
 
     /// Whether it takes the hub only milliseconds to check every tile in full.
     pub fn is_small(&self) -> bool {
-        let ([group, height, width], count) = (self.tile_shape, self.tile_count());
+        let [group, height, width] = self.tile_shape;
+        let count = self.tile_count();
         let entries = (count * group * (height + width)).saturating_mul(self.product.inner);
         count <= SMALL_TILES_MAX && entries <= SMALL_PANEL_ENTRIES_MAX
     }
@@ -93,7 +96,8 @@ impl Grid {
 
     /// Returns the position of the tile in column `across` of a band.
     pub fn tile(&self, band: u64, across: u64) -> Tile {
-        let (shape, down) = (self.product.shape(), self.counts()[1]);
+        let shape = self.product.shape();
+        let down = self.counts()[1];
         let cut =
             |axis: usize, at: u64| at * self.tile_shape[axis]..((at + 1) * self.tile_shape[axis]).min(shape[axis]);
         Tile { matrices: cut(0, band / down), rows: cut(1, band % down), cols: cut(2, across) }
@@ -101,14 +105,17 @@ impl Grid {
 
     /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> ProductTile {
-        let (mut band, mut across) = (0, index);
+        let mut band = 0;
+        let mut across = index;
         if self.lower_only {
             for length in self.band_lengths() {
                 let Some(rest) = across.checked_sub(length) else { break };
-                (band, across) = (band + 1, rest);
+                band += 1;
+                across = rest;
             }
         } else {
-            (band, across) = (index / self.counts()[2], index % self.counts()[2]);
+            band = index / self.counts()[2];
+            across = index % self.counts()[2];
         }
         ProductTile { index, product: self.product, tile: self.tile(band, across) }
     }
@@ -136,7 +143,8 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     // In closed form, because every replica computes this for each tile. The first `end` rows hold a triangle, and full
     // rows below it.
     let up_to = |end: u64| {
-        let (height, width) = (u128::from(end.saturating_sub(cols.start)), u128::from(length(cols)));
+        let height = u128::from(end.saturating_sub(cols.start));
+        let width = u128::from(length(cols));
         let side = height.min(width);
         side * (side + 1) / 2 + (height - side) * width
     };
@@ -145,7 +153,8 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
 
 /// Returns the entries of a tile that takes about a second, or fewer if slots would be idle.
 fn target_entries(product: &Product, slots: u32) -> u64 {
-    let (total, entry_ps) = (product.shape().iter().product::<u64>(), product_entry_ps(product));
+    let total = product.shape().iter().product::<u64>();
+    let entry_ps = product_entry_ps(product);
     let for_slots = total.div_ceil(TILES_PER_SLOT * u64::from(slots.max(1))).max(SHARD_PS_MIN / entry_ps);
     // Tiles at the edges are smaller, so stay well below the limit on their number.
     for_slots.min(SHARD_PS / entry_ps).max(total.div_ceil(TILES_MAX / 8)).min(SIDE_MAX * SIDE_MAX)

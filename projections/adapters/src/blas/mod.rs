@@ -272,7 +272,8 @@ impl Reducer for Blas {
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let spec: Spec = parse_checked(past.spec);
         let operands = operands(&spec, blobs)?;
-        let (dtype, shape) = (operands.dtype, spec.op.shape(operands.product(&spec).shape()));
+        let dtype = operands.dtype;
+        let shape = spec.op.shape(operands.product(&spec).shape());
         let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
         let last = past.stages.last().expect("a job that is reduced has a stage");
         let (output, warnings) = match Stage::decode(last.plan) {

@@ -64,7 +64,8 @@ pub struct Product {
 impl Product {
     /// Returns the number of matrices, rows and columns of the output.
     pub fn shape(&self) -> [u64; 3] {
-        let ([count, rows, _], [_, _, cols]) = (self.a.shape(), self.b.shape());
+        let [count, rows, _] = self.a.shape();
+        let [_, _, cols] = self.b.shape();
         [count, rows, cols]
     }
 

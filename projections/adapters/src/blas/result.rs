@@ -62,7 +62,8 @@ impl Document for BlasResult {
         // A vector is drawn as a single row.
         let mut lengths = self.shape.iter().rev().map(|length| *length as usize);
         let [columns, rows, count] = core::array::from_fn(|_| lengths.next().unwrap_or(1));
-        let (down, across) = (Raster::axis(rows, columns), Raster::axis(columns, 1));
+        let down = Raster::axis(rows, columns);
+        let across = Raster::axis(columns, 1);
         let mut notes = Vec::new();
         if (down.len(), across.len()) != (rows, columns) {
             notes.push(format!("Subsampled from {rows} × {columns} to {} × {}", down.len(), across.len()));

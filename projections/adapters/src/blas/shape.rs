@@ -33,7 +33,9 @@ impl Operands {
         let a = read("A", spec.a);
         let b = spec.b.map(|blob| read("B", blob)).transpose();
         let c = spec.c.map(|blob| read("C", blob)).transpose();
-        let ((a, _), b, (c, c_header)) = (a.ok()?, b.ok()?.map(|(view, _)| view), c.ok()?.unzip());
+        let (a, _) = a.ok()?;
+        let b = b.ok()?.map(|(view, _)| view);
+        let (c, c_header) = c.ok()?.unzip();
         let c = c.filter(|_| spec.beta() != 0.0);
         let numbers: Vec<_> = [a].iter().chain(&b).chain(&c).map(|view| view.number).collect();
         let operands = Operands {
@@ -43,7 +45,8 @@ impl Operands {
             c: if spec.op == Op::Syrk { c.map(MatrixView::symmetric) } else { c },
         };
         let product = operands.product(spec);
-        let ([products, rows, inner], [b_products, b_rows, cols]) = (product.a.shape(), product.b.shape());
+        let [products, rows, inner] = product.a.shape();
+        let [b_products, b_rows, cols] = product.b.shape();
         if b.is_some() && b_rows != inner {
             let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
             let fix = match (b_rows == rows, cols == inner && spec.op != Op::Gemv) {

@@ -64,11 +64,15 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     });
     let found = MatrixView::tile(blob, product.dtype, shape).reader().block(matrix, [&rows, &cols], blobs)?;
 
-    let (matrix, rows, cols) = (tile.matrices.start + matrix, shift(rows, &tile.rows), shift(cols, &tile.cols));
-    let (mut a, mut b) = (product.a.reader(), product.b.reader());
+    let matrix = tile.matrices.start + matrix;
+    let rows = shift(rows, &tile.rows);
+    let cols = shift(cols, &tile.cols);
+    let mut a = product.a.reader();
+    let mut b = product.b.reader();
     let mut sums = vec![0.0; found.len()];
     for terms in pieces(0..product.inner, SUM_TERMS) {
-        let (a, b) = (a.block(matrix, [&rows, &terms], blobs)?, b.block(matrix, [&terms, &cols], blobs)?);
+        let a = a.block(matrix, [&rows, &terms], blobs)?;
+        let b = b.block(matrix, [&terms, &cols], blobs)?;
         let mut block = vec![0.0; found.len()];
         ReferenceGemm.f64([&rows, &terms, &cols].map(|range| length(range) as usize), &a, &b, &mut block);
         sums.iter_mut().zip(block).for_each(|(sum, block)| *sum = if terms.start == 0 { block } else { *sum + block });
@@ -84,7 +88,8 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
 /// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let shape @ [_, height, width] = work.shape();
-    let (tile, is_diagonal) = (MatrixView::tile(blob, work.dtype, shape), work.diagonal.is_none());
+    let tile = MatrixView::tile(blob, work.dtype, shape);
+    let is_diagonal = work.diagonal.is_none();
     if is_diagonal && !is_triangular(tile, blobs)? {
         return Ok(CHECK_TRIANGLE);
     }
@@ -108,7 +113,9 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
         for [left, above] in work.finished() {
             sum = row_of(left, row)?.iter().zip(&row_of(above, col)?).fold(sum, subtract);
         }
-        let (own, above, at) = (row_of(tile, row)?, row_of(diagonal, col)?, col as usize);
+        let own = row_of(tile, row)?;
+        let above = row_of(diagonal, col)?;
+        let at = col as usize;
         sum = own[..at].iter().zip(&above).fold(sum, subtract);
         let expected = if is_diagonal && row == col { libm::sqrt(sum) } else { sum / above[at] };
         if !is_rounded(own[at], expected, work.dtype) {
@@ -120,7 +127,9 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
 
 /// Returns the row and column of a tile's first entry that is not finite, or else of its largest.
 fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Fault> {
-    let ([_, rows, cols], mut largest, mut place) = (tile.shape(), 0.0, (0, 0));
+    let [_, rows, cols] = tile.shape();
+    let mut largest = 0.0;
+    let mut place = (0, 0);
     tile.reader().scan(0, [&(0..rows), &(0..cols)], blobs, &mut |run| {
         for (at, entry) in run.values.iter().enumerate() {
             // `min` turns NaN into infinity.
@@ -136,7 +145,8 @@ fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Faul
 
 /// Returns whether a square tile has a positive, finite diagonal and `+0` above it.
 fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
-    let (all, mut is_valid) = (0..tile.shape()[1], true);
+    let all = 0..tile.shape()[1];
+    let mut is_valid = true;
     tile.reader().scan(0, [&all, &all], blobs, &mut |run| {
         for (col, entry) in (run.col..).zip(run.values).skip(run.row.saturating_sub(run.col)) {
             is_valid &= if col == run.row { *entry > 0.0 && entry.is_finite() } else { entry.to_bits() == 0 };

@@ -48,7 +48,8 @@ impl MatrixView {
         // A single row or column is one line in either order.
         let is_column_major = cols == 1 || (header.fortran && rows > 1);
         let (lines, line_length) = if is_column_major { (cols, rows) } else { (rows, cols) };
-        let (number, first) = (header.number, header.data_start);
+        let number = header.number;
+        let first = header.data_start;
         MatrixView { blob, number, first, count, lines, line_length, is_column_major, is_symmetric: false }
     }
 
@@ -134,7 +135,8 @@ impl Reader {
                     let needed =
                         if is_dense { view.count * view.lines * view.line_length } else { origin + stored.end };
                     let values = self.decode(origin + run.start..origin + run.end, needed, blobs)?;
-                    let (line, start) = ((line - lines.start) as usize, (run.start - along.start) as usize);
+                    let line = (line - lines.start) as usize;
+                    let start = (run.start - along.start) as usize;
                     let (row, col) = if is_column { (start, line) } else { (line, start) };
                     visit(Run { row, col, is_column, values });
                 }
@@ -146,7 +148,8 @@ impl Reader {
     /// Decodes a range of the stored entries, reading ahead as far as entry `needed`.
     fn decode(&mut self, entries: Range<u64>, needed: u64, blobs: &dyn Blobs) -> Result<&[f64], Fault> {
         let offset = |entry: u64| self.view.first + entry * self.view.number.bytes();
-        let (start, end) = (offset(entries.start), offset(entries.end));
+        let start = offset(entries.start);
+        let end = offset(entries.end);
         if start < self.held.start || end > self.held.end {
             let wanted = start..offset(needed).min(start + WINDOW_BYTES);
             self.held = 0..0;

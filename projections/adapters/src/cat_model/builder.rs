@@ -202,7 +202,9 @@ impl Builder {
     /// An item fails with `too-many-nodes`, or with `out-of-range` if a step is too long.
     pub fn tracks(&mut self) -> impl Iterator<Item = Result<Track, Fault>> + '_ {
         self.records.sort_unstable_by_key(|record| (record.storm, record.seconds, record.line));
-        let (mut rest, wind, warnings) = (&self.records[..], self.wind, &mut self.warnings);
+        let mut rest = &self.records[..];
+        let wind = self.wind;
+        let warnings = &mut self.warnings;
         self.storms.iter().zip(0..).map(move |(storm, index)| {
             let records;
             (records, rest) = rest.split_at(rest.iter().take_while(|record| record.storm == index).count());
@@ -252,9 +254,11 @@ fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> 
 
 /// Computes the time steps of rows that are sorted by time, and drops duplicates.
 fn with_time_steps(records: &[Record], warnings: &mut Warnings) -> Result<Vec<ParsedNode>, Fault> {
-    let (mut parsed, mut last) = (Vec::with_capacity(records.len()), None);
+    let mut parsed = Vec::with_capacity(records.len());
+    let mut last = None;
     for record in records {
-        let (line, before) = (u64::from(record.line), last.replace(record.seconds));
+        let line = u64::from(record.line);
+        let before = last.replace(record.seconds);
         if before == last {
             let what = ("track point", "skipped because of a duplicate time");
             warnings.count("not-ascending", what, format_args!("on line {line}"));

@@ -152,14 +152,17 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
     let mode = (libm::floor((n as f64 + 1.0) * p) as usize).min(n);
     let odds = p / (1.0 - p);
     // Work outward from the mode until the terms are negligible.
-    let (mut down, mut up) = (alloc::vec![1.0], Vec::new());
-    let (mut term, mut k) = (1.0, mode);
+    let mut down = alloc::vec![1.0];
+    let mut up = Vec::new();
+    let mut term = 1.0;
+    let mut k = mode;
     while k > 0 && term > 1e-30 {
         term *= k as f64 / ((n - k + 1) as f64 * odds);
         k -= 1;
         down.push(term);
     }
-    (term, k) = (1.0, mode);
+    term = 1.0;
+    k = mode;
     while k < n && term > 1e-30 {
         term *= (n - k) as f64 * odds / (k as f64 + 1.0);
         k += 1;

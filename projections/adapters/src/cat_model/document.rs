@@ -36,7 +36,8 @@ pub fn document(
     years: Option<&FinishedStage<'_>>,
     blobs: &dyn Blobs,
 ) -> Result<Vec<u8>, Fault> {
-    let (parsed, cells) = (&stage.parsed, stage.shards.cells);
+    let parsed = &stage.parsed;
+    let cells = stage.shards.cells;
     memory::reserve_document(given, cells, parsed, blobs)?;
     let spec = &given.with_span(parsed.span());
     let empty = |_| Perspective {
@@ -45,9 +46,11 @@ pub fn document(
     };
     // Gross, and ground-up if that can differ.
     let mut perspectives: Vec<Perspective> = (0..=u8::from(parsed.exposure.steps > 0)).map(empty).collect();
-    let (results, mut wind_max) = (ShardResults::of(events), 0.0f64);
+    let results = ShardResults::of(events);
+    let mut wind_max = 0.0f64;
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
-        let (piece, mut text) = (piece?, String::new());
+        let piece = piece?;
+        let mut text = String::new();
         // The checks ensure that the rows are in the order of their tracks.
         let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
         let ids = elt::storm_ids(blobs, &parsed.tracks, first..last + 1)?;
@@ -73,7 +76,8 @@ pub fn document(
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
     }
     warnings.extend(range_warnings(spec, rate_of_largest));
-    let (total_value, ground_up) = (Float(parsed.exposure.total_value), ground_up.map(|(losses, _)| losses));
+    let total_value = Float(parsed.exposure.total_value);
+    let ground_up = ground_up.map(|(losses, _)| losses);
     Ok(CatModelResult { cells, total_value, years: spec.years, elt, gross, ground_up, warnings }.encode())
 }
 
@@ -81,7 +85,8 @@ pub fn document(
 fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, Option<f64>) {
     let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
     let pairs = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
-    let (curve, annual) = (Exceedance::new(pairs.clone()), spec.years_simulated.map(|_| Annual::new(years)));
+    let curve = Exceedance::new(pairs.clone());
+    let annual = spec.years_simulated.map(|_| Annual::new(years));
     let periods = || spec.return_periods.iter().copied();
     let points = |loss: fn(&Exceedance, f64) -> f64| {
         periods().map(|return_period| Loss { return_period, loss: Float(loss(&curve, return_period)) }).collect()

@@ -210,7 +210,8 @@ struct Reader {
 
 impl Reader {
     fn new(header: Header) -> Result<Reader, Fault> {
-        let (lat, lon) = (header.require(&["lat", "latitude"])?, header.require(&["lon", "longitude", "long", "lng"])?);
+        let lat = header.require(&["lat", "latitude"])?;
+        let lon = header.require(&["lon", "longitude", "long", "lng"])?;
         let terms = terms::Columns::new(&header)?;
         let key = match header.find(&["locnumber"])? {
             Some(at) => [Some(at), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
@@ -222,8 +223,10 @@ impl Reader {
             terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency).collect();
         let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
         let ignored = header.names().iter().enumerate().filter(|(at, name)| !used.contains(at) && !is_label(name));
-        let (ignored, key) = (ignored.map(|(at, _)| (at, false)).collect(), key.into_iter().flatten().collect());
-        let (first_currency, steps) = (String::new(), Vec::new());
+        let ignored = ignored.map(|(at, _)| (at, false)).collect();
+        let key = key.into_iter().flatten().collect();
+        let first_currency = String::new();
+        let steps = Vec::new();
         Ok(Reader { header, lat, lon, terms, key, perils, currency, first_currency, ignored, steps })
     }
 
@@ -232,7 +235,8 @@ impl Reader {
             return Ok(());
         }
         self.header.fits(row)?;
-        let (lat, lon) = (row.optional("lat", self.lat, -90.0, 90.0)?, row.optional("lon", self.lon, -180.0, 360.0)?);
+        let lat = row.optional("lat", self.lat, -90.0, 90.0)?;
+        let lon = row.optional("lon", self.lon, -180.0, 360.0)?;
         let scope = Scope::read(&self.header, row, self.perils)?;
         let warnings = if scope == Scope::Terms { &mut exposure.warnings } else { &mut Warnings::default() };
         let value = self.terms.read(&self.header, row, &mut self.steps, warnings)?;
@@ -262,7 +266,8 @@ impl Reader {
         }
         // `+ 0.0` turns -0 into 0.
         let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8 };
-        let (line, first_step) = (row.line as u32, steps.len() as u32);
+        let line = row.line as u32;
+        let first_step = steps.len() as u32;
         locations.push(Location { point, line, first_step, key: self.key(row), scope });
         steps.extend_from_slice(&self.steps);
         Ok(())

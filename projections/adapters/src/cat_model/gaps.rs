@@ -44,7 +44,8 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
         lines.iter().for_each(|line| warnings.count(code, what, format_args!("on line {line}")));
     };
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
-        (node.lat, node.lon) = (f64::NAN, f64::NAN);
+        node.lat = f64::NAN;
+        node.lon = f64::NAN;
     }
     interpolate(parsed, |n| &mut n.lon, wrapped);
     let filled = interpolate(parsed, |n| &mut n.lat, same);
@@ -94,9 +95,11 @@ fn interpolate(parsed: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, diff
             continue;
         }
         if let Some(before) = before {
-            let (from, gap) = (*field(&mut parsed[before].node), &mut parsed[before + 1..=next]);
+            let from = *field(&mut parsed[before].node);
+            let gap = &mut parsed[before + 1..=next];
             let hours: f64 = gap.iter().map(|s| s.node.dt_h).sum();
-            let (mut passed, inner) = (0.0, gap.len() - 1);
+            let mut passed = 0.0;
+            let inner = gap.len() - 1;
             for ParsedNode { line, node, .. } in &mut gap[..inner] {
                 passed += node.dt_h;
                 *field(node) = from + difference(to - from) * (passed / hours);
@@ -120,7 +123,8 @@ fn remove_nodes(parsed: &mut Vec<ParsedNode>, is_out: fn(&Node) -> bool) -> Vec<
             return false;
         }
         node.dt_h = if is_first { 0.0 } else { node.dt_h + hours };
-        (hours, is_first) = (0.0, false);
+        hours = 0.0;
+        is_first = false;
         true
     });
     removed

@@ -33,7 +33,9 @@ impl FormatReader for Reader {
                 let detail = "expected a storm header such as `AL041992, ANDREW, 66,`";
                 return Err(fault(row.line, "bad-header", detail));
             };
-            (self.header, self.declared, self.found) = (row.line, count, 0);
+            self.header = row.line;
+            self.declared = count;
+            self.found = 0;
             return builder.start(row.line, row.field(0));
         }
         if self.header == 0 {

@@ -306,7 +306,10 @@ impl FormatReader for Reader {
             builder.starts_in(season.and_then(|season| season.try_into().ok()).or(dated));
         }
         let [vmax, pcen, penv, rmax] = [0, 1, 2, 3].map(|quantity| columns.first(quantity, row));
-        let (vmax, pcen, penv, rmax) = (vmax?, pcen?, penv?, rmax?);
+        let vmax = vmax?;
+        let pcen = pcen?;
+        let penv = penv?;
+        let rmax = rmax?;
         if builder.wind.needs_vmax() || pcen.is_none() {
             let unit = "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";
             columns.check_unit(vmax, unit, row.line, builder);

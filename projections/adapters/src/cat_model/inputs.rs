@@ -101,7 +101,8 @@ fn read(
     let exposure = Exposure::read(blobs, &files.exposure, bytes_max).and_then(|exposure| {
         parsed.exposure.blob = store(&mut exposure.encode().map(Ok))?;
         parsed.exposure.points = exposure.locations.len() as u32;
-        (parsed.exposure.steps, parsed.exposure.total_value) = (exposure.step_count(), exposure.total_value);
+        parsed.exposure.steps = exposure.step_count();
+        parsed.exposure.total_value = exposure.total_value;
         Ok((Survey::new(files, &exposure.locations), exposure.warnings))
     });
     let (mut survey, exposure) = match exposure {
@@ -117,8 +118,9 @@ fn read(
         parsed.years = builder.years;
         Ok((builder.warnings, is_whole))
     });
-    (parsed.work, parsed.track_nodes_max, parsed.tracks.wind_max) =
-        (survey.work, survey.track_nodes_max, survey.wind_max);
+    parsed.work = survey.work;
+    parsed.track_nodes_max = survey.track_nodes_max;
+    parsed.tracks.wind_max = survey.wind_max;
     // The warnings about the start of the tracks may not hold for the whole file. Those about the exposure do.
     let is_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
     let outcomes = [
@@ -155,7 +157,9 @@ fn store_tracks(
 ) -> Result<bool, Fault> {
     let labels = core::mem::take(&mut builder.labels);
     let mut ids = labels.lines().flat_map(|id| id.bytes().chain(core::iter::repeat(b' ')).take(ID_BYTES));
-    let (mut tracks, mut ends, mut is_any_usable) = (builder.tracks(), Some(vec![]), false);
+    let mut tracks = builder.tracks();
+    let mut ends = Some(vec![]);
+    let mut is_any_usable = false;
     let mut next_piece = || {
         let mut piece = Vec::new();
         while let Some(index) = ends.as_mut().filter(|_| piece.len() < PIECE_BYTES) {

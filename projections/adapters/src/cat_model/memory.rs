@@ -21,7 +21,8 @@ const POINT_BYTES: u64 = 48;
 
 /// Returns the largest blobs that files of these sizes can be parsed into.
 pub fn parsed_max([tracks, exposure]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
-    let (count, (points, steps)) = ((tracks / 2 + 1).min(TRACKS_MAX as u64), counts_max(exposure));
+    let count = (tracks / 2 + 1).min(TRACKS_MAX as u64);
+    let (points, steps) = counts_max(exposure);
     (
         TrackBlob { count: count as u32, nodes: (rows_max(tracks) + count) as u32, ..TrackBlob::default() },
         ExposureBlob { points: points as u32, steps: steps as u32, ..ExposureBlob::default() },
@@ -58,7 +59,8 @@ fn rates_bytes(spec: &Spec) -> u64 {
 /// with their rates and the years are copied into batches.
 pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
     let losses = 8 * (1 + u64::from(parsed.exposure.steps > 0));
-    let (events, years) = ((losses + 16) * events, (losses + 8) * spec.years_simulated.unwrap_or(0));
+    let events = (losses + 16) * events;
+    let years = (losses + 8) * spec.years_simulated.unwrap_or(0);
     blobs.reserve(events + years + rates_bytes(spec), if events >= years { EVENTS } else { YEARS })
 }
 

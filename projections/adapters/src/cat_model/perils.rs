@@ -46,7 +46,9 @@ fn includes_wind(header: &Header, row: &Row<'_>, at: usize) -> Result<bool, Faul
     let is_in = |known: &[&str], code: &str| known.iter().any(|known| code.eq_ignore_ascii_case(known));
     let mut codes = row.field(at).split([';', ',', ' ']).filter(|code| !code.is_empty());
     if let Some(code) = codes.clone().find(|code| !is_in(&WIND, code) && !is_in(&OTHERS, code)) {
-        let (column, code, wind) = (header.given(at), excerpt(code), WIND.join(", "));
+        let column = header.given(at);
+        let code = excerpt(code);
+        let wind = WIND.join(", ");
         let detail = format!(
             "`{column}` has `{code}`, which is not an OED peril code; those that include tropical cyclone wind are {wind}"
         );

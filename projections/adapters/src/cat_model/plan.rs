@@ -68,7 +68,8 @@ fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(
 fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<SpecFault>> {
     let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
     let count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
-    let (mut faults, spec) = (Faults::default(), spec.with_span(parsed.span()));
+    let mut faults = Faults::default();
+    let spec = spec.with_span(parsed.span());
     let at_least = if is_whole { "" } else { "at least " };
     if count as u64 * spec.cells_per_track() > CELLS_MAX {
         let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
@@ -110,7 +111,8 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
 /// # Errors
 /// Fails if an input is invalid. [`check_inputs`] normally catches this at submission.
 pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let (files, file_bytes) = (Files::of(spec), [blobs.bytes(&spec.tracks)?, blobs.bytes(&spec.exposure)?]);
+    let files = Files::of(spec);
+    let file_bytes = [blobs.bytes(&spec.tracks)?, blobs.bytes(&spec.exposure)?];
     if file_bytes.iter().any(|bytes| *bytes > HUB_BYTES_MAX) {
         return Ok(Plan { shard_count: 1, body: encode(&Stage::Parse { files, file_bytes }), last: false });
     }
@@ -134,7 +136,8 @@ fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> 
         let SpecFault { pointer, code, detail, fix } = &faults[0];
         Fault::new(code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;
-    let (grid, event_ns) = (Grid::new(spec, parsed.tracks.count), event_ns(spec, &parsed));
+    let grid = Grid::new(spec, parsed.tracks.count);
+    let event_ns = event_ns(spec, &parsed);
     let shards = equal_shards(grid.cells(), event_ns, hints);
     let body = encode(&Stage::Events(Events { shards, grid, parsed, event_ns }));
     Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
@@ -152,7 +155,9 @@ pub fn years(
     hints: PlanHints,
     blobs: &dyn Blobs,
 ) -> Result<Plan, Fault> {
-    let (mut rate, mut rate_of_all, mut loss_min) = (0.0, 0.0, f64::INFINITY);
+    let mut rate = 0.0;
+    let mut rate_of_all = 0.0;
+    let mut loss_min = f64::INFINITY;
     let results = ShardResults::of(done);
     let (events, bytes) = blobs.put(&mut records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let mut bytes = Vec::new();

@@ -149,9 +149,10 @@ impl FormatReader for Reader {
             // Otherwise an index and a year could pass for a year and a month.
             integer("month", indexes + 1, 12.0)?;
         }
-        let (year, basin) = (integer("year", indexes, YEAR_MAX)?, integer("basin", first + 4, 5.0)?);
-        let (id, step) =
-            ([basin, year, integer("storm number", first + 2, 1e9)?], integer("time step", first + 3, 1e9)?);
+        let year = integer("year", indexes, YEAR_MAX)?;
+        let basin = integer("basin", first + 4, 5.0)?;
+        let id = [basin, year, integer("storm number", first + 2, 1e9)?];
+        let step = integer("time step", first + 3, 1e9)?;
         if self.previous.replace((id, step)).is_none_or(|previous| previous.0 != id || previous.1 >= step) {
             builder.start_labelled(row.line, &format!("{}_{year}_{}", BASINS[basin as usize], id[2]))?;
             builder.starts_in(Some(year));

@@ -54,7 +54,9 @@ fn cell(lat: f64, lon: f64) -> usize {
 
 /// Returns the cells that are up to `degrees` of a great circle from a cell, rounded to whole cells.
 fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
-    let (row, column, rows) = (cell / 360, cell % 360, (degrees + 0.5) as usize);
+    let row = cell / 360;
+    let column = cell % 360;
+    let rows = (degrees + 0.5) as usize;
     (row.saturating_sub(rows)..(row + rows + 1).min(180)).flat_map(move |row| {
         let columns = ((degrees / core_math::sinpi((row as f64 + 0.5) / 180.0) + 0.5) as usize).min(179);
         (column + 360 - columns..=column + 360 + columns).map(move |column| row * 360 + column % 360)
@@ -110,8 +112,11 @@ impl<'a> Survey<'a> {
             Some(0.0) => 1.0,
             Some(dt_h) => to.dt_h / dt_h,
         };
-        let (north, east) = (to.lat - from.lat, wrapped(to.lon - from.lon));
-        let (samples, mut reached, mut near) = (north.abs().max(east.abs()) as u32 + 1, 0.0, 0.0);
+        let north = to.lat - from.lat;
+        let east = wrapped(to.lon - from.lon);
+        let samples = north.abs().max(east.abs()) as u32 + 1;
+        let mut reached = 0.0;
+        let mut near = 0.0;
         for sample in 0..samples {
             let fraction = (f64::from(sample) + 0.5) / f64::from(samples);
             let at = cell(from.lat + fraction * north, from.lon + fraction * east);

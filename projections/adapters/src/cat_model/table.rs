@@ -46,7 +46,9 @@ pub fn each_row(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64, on_row: RowH
         let detail = format!("the file is {bytes} bytes long, which exceeds the limit of {TEXT_BYTES_MAX}");
         return Err(Fault::new("blob-too-large", detail));
     }
-    let (mut rows, mut buffer, end) = (Rows::default(), Vec::new(), bytes.min(bytes_max));
+    let mut rows = Rows::default();
+    let mut buffer = Vec::new();
+    let end = bytes.min(bytes_max);
     for first in (0..end).step_by(CHUNK_BYTES as usize) {
         buffer.resize((end - first).min(CHUNK_BYTES) as usize, 0);
         blobs.read(digest, first, &mut buffer)?;
@@ -129,7 +131,8 @@ impl Rows {
 
     /// Parses to the end of a row or of `text` and returns the number of bytes consumed. Empty `text` signals EOF.
     fn advance(&mut self, reader: &mut Reader, text: &[u8], on_row: RowHandler<'_>) -> Result<usize, Fault> {
-        let (row, ends) = (&mut self.row[self.row_bytes..], &mut self.ends[self.fields..]);
+        let row = &mut self.row[self.row_bytes..];
+        let ends = &mut self.ends[self.fields..];
         let (result, read, written, fields) = reader.read_record(text, row, ends);
         self.row_bytes += written;
         self.fields += fields;
@@ -145,7 +148,9 @@ impl Rows {
             }
             ReadRecordResult::Record => {
                 self.emit(line, on_row)?;
-                (self.row_bytes, self.fields, self.quotes) = (0, 0, 0);
+                self.row_bytes = 0;
+                self.fields = 0;
+                self.quotes = 0;
             }
         }
         Ok(read)
@@ -196,7 +201,8 @@ impl Rows {
         }
         // An empty field, or a space within one, would shift the others into the wrong columns.
         if is_spaced && fields.len() != self.columns {
-            let (found, expected) = (fields.len(), self.columns);
+            let found = fields.len();
+            let expected = self.columns;
             let detail = format!("found {found} fields delimited by spaces, but the first row has {expected}");
             return Err(fault(line, "bad-line", &detail));
         }
@@ -327,7 +333,8 @@ mod tests {
     use super::*;
 
     fn rows(chunks: &[&[u8]]) -> Result<Vec<(u64, Vec<String>)>, &'static str> {
-        let (mut rows, mut found) = (Rows::default(), Vec::new());
+        let mut rows = Rows::default();
+        let mut found = Vec::new();
         let mut on_row = |row: &Row<'_>| {
             found.push((row.line, row.fields.iter().map(|field| String::from(*field)).collect()));
             Ok(())

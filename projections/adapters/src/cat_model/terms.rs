@@ -139,7 +139,8 @@ impl Columns {
         };
         let mut warn = |code, what| warnings.count(code, ("location", what), format_args!("on line {}", row.line));
         // `pending` is the value of the coverages without terms of their own, which enters at the next cumulative step.
-        let (mut total, mut pending) = (None, 0.0);
+        let mut total = None;
+        let mut pending = 0.0;
         steps.clear();
         for level in &self.levels {
             let value = number(level.value, VALUE_MAX)?;

@@ -94,7 +94,8 @@ impl FormatReader for Reader {
         let step = if first { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
         let Some(step) = step else { return Err(fault(row.line, "bad-number", "`dt_h` is missing")) };
         let other = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
-        let (lat, lon) = (row.optional("lat", lat, -90.0, 90.0)?, row.optional("lon", lon, -180.0, 360.0)?);
+        let lat = row.optional("lat", lat, -90.0, 90.0)?;
+        let lon = row.optional("lon", lon, -180.0, 360.0)?;
         builder.node(row.line, Time::Step(step), [lat, lon, other(0)?, other(1)?, other(2)?, other(3)?])
     }
 }

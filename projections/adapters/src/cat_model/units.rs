@@ -117,7 +117,8 @@ impl Column {
     /// # Errors
     /// As [`Row::optional`].
     pub fn read(&self, header: &Header, row: &Row<'_>) -> Result<Option<f64>, Fault> {
-        let (unit, (min, max)) = (self.unit.unwrap_or(1.0), self.quantity.range);
+        let unit = self.unit.unwrap_or(1.0);
+        let (min, max) = self.quantity.range;
         let value = row.optional(header.given(self.at), self.at, min * unit, max * unit)?;
         Ok(value.map(|value| value / unit / self.averaging.unwrap_or(1.0)))
     }

@@ -42,7 +42,8 @@ pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
 
 /// Whether files of these sizes can have this outcome. The shards that read the blobs check them against it.
 fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
-    let (Parsed { tracks, exposure, work, .. }, (tracks_max, exposure_max)) = (parsed, parsed_max(file_bytes));
+    let Parsed { tracks, exposure, work, .. } = parsed;
+    let (tracks_max, exposure_max) = parsed_max(file_bytes);
     (1..=tracks_max.count).contains(&tracks.count)
         && (tracks.count..=tracks_max.nodes).contains(&tracks.nodes)
         && (1..=exposure_max.points).contains(&exposure.points)

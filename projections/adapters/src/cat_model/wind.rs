@@ -44,7 +44,8 @@ pub fn rmax_nm(node: &Node) -> f64 {
 
 /// Returns the distance between two nodes in km, and as a multiple of the smaller radius of maximum wind.
 pub fn travelled(from: &Node, to: &Node) -> (f64, f64) {
-    let (east, north) = (wrapped(to.lon - from.lon) * core_math::cospi(from.lat / 180.0), to.lat - from.lat);
+    let east = wrapped(to.lon - from.lon) * core_math::cospi(from.lat / 180.0);
+    let north = to.lat - from.lat;
     let km = DEGREE_KM * libm::sqrt(east * east + north * north);
     (km, km / (rmax_nm(from).min(rmax_nm(to)) * NAUTICAL_KM))
 }

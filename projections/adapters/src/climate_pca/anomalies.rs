@@ -42,7 +42,8 @@ pub fn bytes_of(values: &[f64]) -> Vec<u8> {
 /// Returns `Σ a·b`, summed in four interleaved parts so that it vectorizes in a fixed order.
 #[inline]
 pub fn dot(a: &[f64], b: &[f64]) -> f64 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<4>(), b.as_chunks::<4>());
+    let (a, a_rest) = a.as_chunks::<4>();
+    let (b, b_rest) = b.as_chunks::<4>();
     let mut sums = [0.0; 4];
     for (a, b) in a.iter().zip(b) {
         sums = [sums[0] + a[0] * b[0], sums[1] + a[1] * b[1], sums[2] + a[2] * b[2], sums[3] + a[3] * b[3]];
@@ -79,7 +80,8 @@ impl<'a> Anomalies<'a> {
         out: &mut [f64],
     ) -> Result<(), Fault> {
         let index = self.starts.partition_point(|start| *start <= sample) - 1;
-        let (piece, span) = (&self.matrix.pieces[index], self.catalog.spans[self.catalog.member_of(sample)]);
+        let piece = &self.matrix.pieces[index];
+        let span = self.catalog.spans[self.catalog.member_of(sample)];
         let at = (sample - self.starts[index]) * self.matrix.size.points + first;
         bytes.resize(out.len() * piece.dtype.bytes() as usize, 0);
         blobs.read(&piece.blob, at * piece.dtype.bytes(), bytes)?;
@@ -104,10 +106,14 @@ impl<'a> Anomalies<'a> {
         context: &mut C,
         tick: impl Fn(&mut C, u64) -> Result<&dyn Blobs, E>,
     ) -> Result<Vec<f64>, E> {
-        let (width, groups) = ((points.end - points.start) as usize, self.matrix.size.groups as usize);
+        let width = (points.end - points.start) as usize;
+        let groups = self.matrix.size.groups as usize;
         let coefficients = self.matrix.size.coefficients() as usize;
-        let (mut sums, mut divisors) = (vec![0.0; coefficients * width], vec![0.0; coefficients]);
-        let (mut row, mut origin, mut bytes) = (vec![0.0; width], Vec::new(), Vec::new());
+        let mut sums = vec![0.0; coefficients * width];
+        let mut divisors = vec![0.0; coefficients];
+        let mut row = vec![0.0; width];
+        let mut origin = Vec::new();
+        let mut bytes = Vec::new();
         let mut present = vec![0.0; width];
         for (sample, group) in (0..).zip(&self.catalog.groups) {
             self.values(tick(context, sample)?, sample, points.start, &mut bytes, &mut row)?;
@@ -127,7 +133,8 @@ impl<'a> Anomalies<'a> {
                 *present += if value.is_nan() { 0.0 } else { 1.0 };
             }
         }
-        let (weights, all) = (&self.catalog.weights[points.start as usize..], self.matrix.size.samples as f64);
+        let weights = &self.catalog.weights[points.start as usize..];
+        let all = self.matrix.size.samples as f64;
         for (coefficient, (sums, divisor)) in sums.chunks_exact_mut(width).zip(divisors).enumerate() {
             for (at, sum) in sums.iter_mut().enumerate() {
                 *sum = match present[at] {
@@ -147,7 +154,8 @@ impl<'a> Anomalies<'a> {
         let mut means = Vec::with_capacity((points.end - points.start) as usize);
         for shard in points.start / self.matrix.mean_points..points.end.div_ceil(self.matrix.mean_points) {
             let covered = self.matrix.points_of(shard);
-            let (start, end) = (covered.start.max(points.start), covered.end.min(points.end));
+            let start = covered.start.max(points.start);
+            let end = covered.end.min(points.end);
             let first = u64::from(coefficient) * (covered.end - covered.start) + start - covered.start;
             means.extend(doubles(blobs, &self.matrix.means[shard as usize], first, end - start)?);
         }
@@ -174,8 +182,11 @@ impl<'a> Anomalies<'a> {
     ) -> Result<(), Fault> {
         let weights = &self.catalog.weights[points.start as usize..points.end as usize];
         out.resize((samples.end - samples.start) as usize * weights.len(), 0.0);
-        let (mut loaded, mut means, mut bytes) = (None, Vec::new(), Vec::new());
-        let (mut loaded_slope, mut slopes) = (None, Vec::new());
+        let mut loaded = None;
+        let mut means = Vec::new();
+        let mut bytes = Vec::new();
+        let mut loaded_slope = None;
+        let mut slopes = Vec::new();
         for (sample, row) in samples.zip(out.chunks_exact_mut(weights.len())) {
             let group = self.catalog.groups[sample as usize];
             if loaded.replace(group) != Some(group) {
@@ -198,7 +209,9 @@ impl<'a> Anomalies<'a> {
 
     /// Returns one sample of Y if `is_row`, and otherwise one point.
     pub fn line(&self, blobs: &dyn Blobs, is_row: bool, index: u64) -> Result<Vec<f64>, Fault> {
-        let (size, one, mut line) = (self.matrix.size, index..index + 1, Vec::new());
+        let size = self.matrix.size;
+        let one = index..index + 1;
+        let mut line = Vec::new();
         let (samples, points) = if is_row { (one, 0..size.points) } else { (0..size.samples, one) };
         self.block(blobs, samples, points, &mut line)?;
         Ok(line)

@@ -85,7 +85,8 @@ pub fn array_on(
     (noun, code): (&str, &'static str),
     blobs: &dyn Blobs,
 ) -> Result<(Vec<usize>, Vec<f64>), FileFault> {
-    let (header, shape) = (npy::Header::of_blob(blobs, blob)?, grid.shape());
+    let header = npy::Header::of_blob(blobs, blob)?;
+    let shape = grid.shape();
     let rows = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
     let mut axes: Vec<usize> = match header.shape[..] {
         [_, _, ..] if shape.ends_with(&header.shape) => (shape.len() - header.shape.len()..shape.len()).collect(),
@@ -110,7 +111,8 @@ pub fn array_on(
 /// # Errors
 /// `bad-area` if the variable is not on the grid, or its values are not areas.
 pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
-    let (name, samples) = (&source.member.variable, source.member.samples);
+    let name = &source.member.variable;
+    let samples = source.member.samples;
     if samples > 1 {
         let detail = format!("`{name}` has an axis of length {samples} that is not recognized as spatial");
         return Err(fault(detail, "set `area_var` to a variable without time, whose `standard_name` is \"cell_area\""));

@@ -101,7 +101,8 @@ impl Decoding {
         let unsigned = unsigned.filter(|_| matches!(variable.text("_Unsigned"), Some("true" | "True")));
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
-        let (valid, packing) = (stored.valid_range(&mut warnings), packing(variable, number)?);
+        let valid = stored.valid_range(&mut warnings);
+        let packing = packing(variable, number)?;
         Ok((Decoding { number: unsigned.unwrap_or(number), packing, missing: stored.missing(), valid }, warnings))
     }
 }
@@ -216,7 +217,8 @@ fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileF
             Err(FileFault::new("bad-packing", detail, fix))
         }
     };
-    let (scale, offset) = (number("scale_factor")?, number("add_offset")?);
+    let scale = number("scale_factor")?;
+    let offset = number("add_offset")?;
     let narrow = |a| matches!(a, Number::BigI8 | Number::BigU8 | Number::BigI16 | Number::BigU16 | Number::BigF32);
     let single = |a, b| narrow(a) && narrow(b) && (a == Number::BigF32 || b == Number::BigF32);
     let packing = match (scale, offset) {

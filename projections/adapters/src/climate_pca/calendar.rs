@@ -68,7 +68,8 @@ impl Calendar {
         // Leap days before this month, counting every `period`th year from year 0.
         let leaps = |period: i64| (year - i64::from(month <= 2)).div_euclid(period) + 1;
         let common = 365 * year + DAYS_BEFORE_MONTH[month as usize - 1] + day - 1;
-        let (julian, gregorian) = (common + leaps(4) - 2, common + leaps(4) - leaps(100) + leaps(400));
+        let julian = common + leaps(4) - 2;
+        let gregorian = common + leaps(4) - leaps(100) + leaps(400);
         DAY * match self {
             Calendar::Standard if (year, month, day) < (1582, 10, 15) => julian,
             Calendar::Standard | Calendar::ProlepticGregorian => gregorian,
@@ -96,7 +97,9 @@ impl Calendar {
     fn absolute(self, value: f64, omitted: u32) -> Option<i64> {
         let whole = libm::floor(Some(value).filter(|value| (0.0..1e10).contains(value))?);
         let digits = (0..omitted).fold(whole as i64, |digits, _| digits * 100 + 1);
-        let (year, month, day) = (digits / 10_000, digits / 100 % 100, digits % 100);
+        let year = digits / 10_000;
+        let month = digits / 100 % 100;
+        let day = digits % 100;
         let start = ((1..=12).contains(&month) && (1..=31).contains(&day)).then(|| self.start_of(year, month, day))?;
         let period = [DAY, 28 * DAY, 360 * DAY][omitted as usize] as f64;
         Some(start + libm::round((value - whole) * period) as i64).filter(|time| *time <= TIME_MAX)
@@ -155,7 +158,9 @@ fn parse_reference(text: &str) -> Option<([i64; 3], f64)> {
     let (date, clock) = text.split_once([' ', 't']).unwrap_or((text, ""));
     let (sign, date) = date.strip_prefix('-').map_or((1, date), |date| (-1, date));
     let mut parts = date.split('-').map(|part| part.parse::<u16>().ok().map(i64::from));
-    let (year, month, day) = (parts.next()??, parts.next().unwrap_or(Some(1))?, parts.next().unwrap_or(Some(1))?);
+    let year = parts.next()??;
+    let month = parts.next().unwrap_or(Some(1))?;
+    let day = parts.next().unwrap_or(Some(1))?;
     let seconds = |clock: &str| -> Option<f64> {
         let parts = clock.trim().split(':').filter(|part| !part.is_empty()).zip([3600.0, 60.0, 1.0]);
         parts.map(|(part, unit)| Some(part.parse::<f64>().ok()? * unit)).sum()

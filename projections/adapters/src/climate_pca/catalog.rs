@@ -65,7 +65,8 @@ impl Catalog {
         areas: Option<Vec<f64>>,
         blobs: &dyn Blobs,
     ) -> Result<Catalog, SpecFault> {
-        let (samples, points) = (files.iter().map(|file| file.samples).sum::<u64>(), grid.points());
+        let samples = files.iter().map(|file| file.samples).sum::<u64>();
+        let points = grid.points();
         if !(2..=SAMPLES_MAX).contains(&samples) {
             let (code, fix) =
                 if samples < 2 { ("too-few-samples", "add files") } else { ("too-large", "use fewer samples") };
@@ -100,7 +101,8 @@ impl Catalog {
             return Err(strict_fault(members, warning));
         }
         let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
-        let (divisor, units) = (samples - lost, files[0].units.clone());
+        let divisor = samples - lost;
+        let units = files[0].units.clone();
         Ok(Catalog {
             size,
             grid,
@@ -144,13 +146,16 @@ pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
 
 /// Compares each member with the first. Returns their spans, and the warnings about individual files.
 fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
-    let (reference, mut seen) = (&files[0], BTreeSet::new());
+    let reference = &files[0];
+    let mut seen = BTreeSet::new();
     // Each warning, the first member that it applies to, and the number of further ones.
     let mut found: Vec<(String, usize, u64)> = Vec::new();
-    let (mut spans, mut first) = (Vec::with_capacity(files.len()), 0);
+    let mut spans = Vec::with_capacity(files.len());
+    let mut first = 0;
     for (index, file) in files.iter().enumerate() {
         let mut warnings = file.warnings.clone();
-        let (from, to) = (&file.units, &reference.units);
+        let from = &file.units;
+        let to = &reference.units;
         let conversion = units::conversion(from, to);
         match conversion {
             Some((1.0, 0.0)) => {}
@@ -213,7 +218,8 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
         let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
         return Err(field_fault(members.pointer(), "too-large", detail, fix));
     }
-    let (needed, limit) = (memory::solver_bytes(size) >> 20, memory::SOLVER_BYTES_MAX >> 20);
+    let needed = memory::solver_bytes(size) >> 20;
+    let limit = memory::SOLVER_BYTES_MAX >> 20;
     if needed > limit {
         let detail = format!("{} modes of this field need {needed} MiB of memory; the limit is {limit}", size.modes);
         return Err(field_fault("/spec/modes", "too-large", detail, "request fewer modes, or use a coarser grid"));

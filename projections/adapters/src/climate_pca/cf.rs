@@ -153,8 +153,10 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
     let dimensions = axes.into_iter().map(|(name, length)| Dimension { name, length, record: false }).collect();
     let header = Header { dimensions, variables: vec![variable], record_bytes: 0, file_bytes: array.file_bytes() };
     let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
-    let (member, decoding) = (Member { samples: array.shape[0], ..Member::default() }, Decoding::plain(array.number));
-    let (axis, is_fortran) = (Some(axis), array.fortran);
+    let member = Member { samples: array.shape[0], ..Member::default() };
+    let decoding = Decoding::plain(array.number);
+    let axis = Some(axis);
+    let is_fortran = array.fortran;
     Ok((header, Source { grid, member, decoding, variable: 0, axis, runs, is_fortran, version_stride: None }))
 }
 
@@ -180,7 +182,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         None => main_field(header)?,
     };
     let variable = &header.variables[index];
-    let (shape, name) = (header.shape(variable), excerpt(&variable.name));
+    let shape = header.shape(variable);
+    let name = excerpt(&variable.name);
     let wrong_rank = |what: &str, fix| file_fault("wrong-rank", format!("`{name}` has shape {shape:?}: {what}"), fix);
     let other = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
     if !(1..=RANK_MAX).contains(&shape.len()) || shape.contains(&0) || has_repeats(&variable.dimensions) {
@@ -233,7 +236,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
     let times = field.times(sample, &mut warnings).map_err(|fault| fault.at(""))?;
     let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample);
-    let (units, level) = (excerpt(text(variable, "units")), level.map(|found| found.values[0]));
+    let units = excerpt(text(variable, "units"));
+    let level = level.map(|found| found.values[0]);
     let member = Member { samples, variable: name, units, times, level, resolution: 0.0, warnings };
     let runs = shape[..axis.unwrap_or(0)].iter().product();
     Ok(Source { grid, member, decoding, variable: index, axis, runs, is_fortran: false, version_stride })
@@ -408,7 +412,8 @@ impl<'a> Field<'a> {
 
     fn coordinate(&self, variable: &Variable, sample: Option<usize>, space: &[usize]) -> Result<Coordinate, FileFault> {
         let axes = variable.dimensions.iter().filter_map(|dimension| space.iter().position(|axis| axis == dimension));
-        let (name, units) = (excerpt(split_path(variable).1), excerpt(text(variable, "units")));
+        let name = excerpt(split_path(variable).1);
+        let units = excerpt(text(variable, "units"));
         Ok(Coordinate { name, units, axes: axes.collect(), values: self.values(variable, sample)? })
     }
 
@@ -420,7 +425,8 @@ impl<'a> Field<'a> {
         // In files converted from GRIB, `time` is the start of the forecast, and `valid_time` is declared as the time.
         let found = dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)));
         let Some(found) = found else { return Ok(None) };
-        let (units, calendar) = (text(found, "units"), text(found, "calendar"));
+        let units = text(found, "units");
+        let calendar = text(found, "calendar");
         let times = Times::decode(units, calendar, &self.values(found, None)?);
         if times.is_none() {
             warnings.push(format!(

@@ -144,10 +144,13 @@ impl Blobs for Metered<'_> {
 /// # Errors
 /// The first error found.
 pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
-    let (members, selection) = (Members::of(spec, blobs)?, spec.selection());
+    let members = Members::of(spec, blobs)?;
+    let selection = spec.selection();
     sizes(&members, blobs)?;
-    let (mut first, mut files): (Option<Grid>, Vec<Member>) = (None, Vec::new());
-    let (metered, mut held) = (Metered { blobs, read_bytes: Cell::new(0) }, memory::members_bytes(&members));
+    let mut first: Option<Grid> = None;
+    let mut files: Vec<Member> = Vec::new();
+    let metered = Metered { blobs, read_bytes: Cell::new(0) };
+    let mut held = memory::members_bytes(&members);
     for (index, (blob, _)) in members.files.iter().enumerate() {
         let format = Format::of(blobs, blob, spec.layout).map_err(unreadable(&members, index))?;
         if format == Format::Hdf5 || metered.read_bytes.get() > CHECKED_BYTES_MAX {
@@ -163,7 +166,8 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
         }
         files.push(source.member);
     }
-    let (grid, at_area) = (first.expect("a spec has members"), |fault| FileFault::from(fault).at(area::POINTER));
+    let grid = first.expect("a spec has members");
+    let at_area = |fault| FileFault::from(fault).at(area::POINTER);
     let areas = match AreaFile::of(spec, &members, blobs).map_err(at_area)? {
         Some(file) if file.input.format == Format::Hdf5 => return Ok(()),
         Some(file) => {
@@ -180,7 +184,8 @@ fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
     let files_max = sizes.len().div_ceil(RUN_SHARES).max(RUN_FILES);
     let bytes_max = sizes.iter().sum::<u64>().div_ceil(RUN_SHARES as u64).max(RUN_BYTES);
     let mut stages: Vec<Vec<Range<usize>>> = Vec::new();
-    let (mut start, mut bytes) = (0, 0);
+    let mut start = 0;
+    let mut bytes = 0;
     for (end, size) in (1..).zip(sizes) {
         bytes += size;
         if end - start == files_max || bytes >= bytes_max || end == sizes.len() {
@@ -188,7 +193,8 @@ fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
                 Some(runs) => runs.push(start..end),
                 None => stages.push(core::iter::once(start..end).collect()),
             }
-            (start, bytes) = (end, 0);
+            start = end;
+            bytes = 0;
         }
     }
     stages
@@ -218,15 +224,19 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
 /// If the members do not match each other or the spec, or exceed a limit.
 pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<(Catalog, Vec<Piece>), Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
-    let (mut first, mut files, mut pieces): (Option<Grid>, Vec<Member>, Vec<Piece>) = (None, Vec::new(), Vec::new());
-    let (mut held, mut areas) = (memory::members_bytes(&members), None);
+    let mut first: Option<Grid> = None;
+    let mut files: Vec<Member> = Vec::new();
+    let mut pieces: Vec<Piece> = Vec::new();
+    let mut held = memory::members_bytes(&members);
+    let mut areas = None;
     for ShardResult(result) in results {
         let listing = Listing::read(blobs, &result[0], held)?.expect("stored results passed their checks");
         match &first {
             Some(first) => first.check_matches(&listing.grid).map_err(|f| job_fault(members.blame(files.len(), f)))?,
             None => {
                 held += memory::POINT_BYTES * listing.grid.points();
-                (first, areas) = (Some(listing.grid), listing.areas);
+                first = Some(listing.grid);
+                areas = listing.areas;
             }
         }
         held += listing.members.iter().map(Member::memory_bytes).sum::<u64>();

@@ -33,7 +33,8 @@ struct Variable {
 
 impl Variable {
     fn new(name: &str, dimensions: &[usize], long_name: &str, values: Vec<f64>) -> Variable {
-        let (name, dimensions) = (name.into(), dimensions.into());
+        let name = name.into();
+        let dimensions = dimensions.into();
         Variable { name, dimensions, nc_type: NC_DOUBLE, attributes: Vec::new(), values }.with("long_name", long_name)
     }
 
@@ -55,7 +56,8 @@ pub fn store(
     eofs: impl Iterator<Item = Result<Vec<f64>, Fault>>,
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
-    let (grid, modes) = (&catalog.grid, result.eigenvalues.len() as u64);
+    let grid = &catalog.grid;
+    let modes = result.eigenvalues.len() as u64;
     // A coordinate variable must be strictly monotonic, which the times of an ensemble are not.
     let is_series = catalog.times.as_ref().is_some_and(|times| times.seconds.is_sorted_by(|a, b| a < b));
     let mut dimensions = vec![("mode".into(), modes), (if is_series { "time" } else { "sample" }.into(), result.n)];
@@ -64,7 +66,8 @@ pub fn store(
 
     let numbers = Variable::new("mode", &[MODE], "mode number", (1..=modes).map(|mode| mode as f64).collect());
     let mut variables = vec![Variable { nc_type: NC_INT, ..numbers }];
-    let (mut of_samples, mut of_points) = (Vec::new(), Vec::new());
+    let mut of_samples = Vec::new();
+    let mut of_points = Vec::new();
     if let Some(times) = &catalog.times {
         let year = times.calendar.date(times.seconds[0]).0.max(1);
         let seconds = times.seconds.iter().map(|time| (time - times.calendar.start_of(year, 1, 1)) as f64);
@@ -93,7 +96,8 @@ pub fn store(
         Variable::new(name, &[MODE], long_name, values.iter().map(|value| value.0).collect())
     };
     let squared = if catalog.units.is_empty() { String::new() } else { format!("({})^2", catalog.units) };
-    let (space, of_points): (Vec<usize>, _) = ((GRID..dimensions.len()).collect(), of_points.join(" "));
+    let space: Vec<usize> = (GRID..dimensions.len()).collect();
+    let of_points = of_points.join(" ");
     let weights = catalog.in_output_order(catalog.weights.iter().copied());
     let pc = Variable::new("pc", &[SAMPLE, MODE], "principal component", pcs).with("units", &catalog.units);
     let eof = Variable::new("eof", &[&[MODE], &space[..]].concat(), "empirical orthogonal function", Vec::new());

@@ -104,7 +104,8 @@ impl Grid {
             // The largest step may be the gap in a region that is split at the edge of the grid.
             matches!(steps[..], [] | [_]) || steps[steps.len() - 2] <= STRETCH_MAX * steps[0]
         };
-        let (north, east) = (self.latitude.as_ref(), self.longitude.as_ref());
+        let north = self.latitude.as_ref();
+        let east = self.longitude.as_ref();
         north.zip(east).is_none_or(|(north, east)| north.axes != east.axes)
             && north.into_iter().chain(east).all(|found| found.axes.len() <= 1 && is_even(found))
     }
@@ -188,7 +189,8 @@ impl Grid {
         let cells = ours.axes.iter().map(|axis| self.axes[*axis].1).max().unwrap_or(1);
         let tolerance = (0.01 * (high - low) / cells as f64).max(f64::from(f32::EPSILON) * 360f64.max(high).max(-low));
         self.indices(&ours.axes).into_iter().zip(other.indices(&theirs.axes)).all(|(a, b)| {
-            let (a, b) = (ours.values[a as usize], theirs.values[b as usize]);
+            let a = ours.values[a as usize];
+            let b = theirs.values[b as usize];
             let distance = if is_periodic { wrap(a - b + 180.0) - 180.0 } else { a - b };
             distance.abs() <= tolerance || (a.is_nan() && b.is_nan())
         })

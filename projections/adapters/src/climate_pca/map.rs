@@ -96,7 +96,8 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
 /// in degrees, or `None` for fewer than two cells.
 fn resample(cells: &[(f64, usize)], stride: usize) -> Option<(Vec<usize>, [f64; 2])> {
     let gaps: Vec<f64> = cells.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
-    let (start, end) = (cells.first()?.0 - gaps.first()? / 2.0, cells.last()?.0 + gaps.last()? / 2.0);
+    let start = cells.first()?.0 - gaps.first()? / 2.0;
+    let end = cells.last()?.0 + gaps.last()? / 2.0;
     let narrowest = gaps.iter().copied().fold(f64::INFINITY, f64::min);
     let count = (((end - start) / narrowest + 0.5) as usize).clamp(1, PIXELS_MAX);
     let borders: Vec<f64> = cells.windows(2).map(|pair| pair[0].0.midpoint(pair[1].0)).collect();
@@ -135,8 +136,8 @@ mod tests {
     use alloc::vec;
 
     fn grid(shape: &[u64], latitudes: (usize, &[f64]), longitudes: (usize, &[f64])) -> Outline {
-        let (latitudes, longitudes) =
-            (Coordinates::new(latitudes.0, latitudes.1), Coordinates::new(longitudes.0, longitudes.1));
+        let latitudes = Coordinates::new(latitudes.0, latitudes.1);
+        let longitudes = Coordinates::new(longitudes.0, longitudes.1);
         Outline { shape: shape.into(), latitudes, longitudes }
     }
 
@@ -151,7 +152,10 @@ mod tests {
 
     #[test]
     fn north_is_up_and_west_is_left_for_any_file_order() {
-        let (up, down, east, west) = ([10.0, 20.0], [20.0, 10.0], [0.0, 10.0, 20.0], [20.0, 10.0, 0.0]);
+        let up = [10.0, 20.0];
+        let down = [20.0, 10.0];
+        let east = [0.0, 10.0, 20.0];
+        let west = [20.0, 10.0, 0.0];
         assert_eq!(shown(&map(&[2, 3], (0, &up), (1, &east))), [3, 4, 5, 0, 1, 2]);
         assert_eq!(shown(&map(&[2, 3], (0, &down), (1, &west))), [2, 1, 0, 5, 4, 3]);
         let transposed = map(&[3, 2], (1, &up), (0, &east));

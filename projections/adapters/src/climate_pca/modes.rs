@@ -20,7 +20,8 @@ const RESIDUAL_MAX: f64 = 1e-2;
 /// # Errors
 /// `rank-deficient` if there is no variance, `not-converged`, or any warning if the spec is `strict`.
 pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
-    let (size, solution) = (catalog.size, Solution::open(blobs, solution, catalog.size)?);
+    let size = catalog.size;
+    let solution = Solution::open(blobs, solution, catalog.size)?;
     let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let Some((largest, _)) = pairs.first() else {
         return Err(Fault::new("rank-deficient", "all anomalies are zero"));
@@ -41,7 +42,8 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
     // The largest eigenvalue of uniform rounding errors alone is at the edge of the Marchenko-Pastur distribution.
     let spread = catalog.resolution * (libm::sqrt(size.samples as f64) + libm::sqrt(size.points as f64));
     if let Some(at) = pairs.iter().position(|(value, _)| *value < spread * spread / 12.0) {
-        let (mode, step) = (at + 1, catalog.resolution);
+        let mode = at + 1;
+        let step = catalog.resolution;
         warnings.push(format!("from mode {mode} on, the variance may be due to the files' precision of {step:.1e}"));
     }
     match warnings.first() {

@@ -114,7 +114,8 @@ impl Header {
         cursor.version = cursor.magic()?;
         let records = cursor.records()?;
         let dimensions = cursor.list(TAG_DIMENSION, |c| {
-            let (name, length) = (c.name()?, c.count()?);
+            let name = c.name()?;
+            let length = c.count()?;
             Ok(Dimension { name, length, record: length == 0 })
         })?;
         if dimensions.iter().filter(|d| d.record).count() > 1 {
@@ -261,7 +262,8 @@ impl HeaderReader<'_> {
         tag: u32,
         mut item: impl FnMut(&mut Self) -> Result<T, FileFault>,
     ) -> Result<Vec<T>, FileFault> {
-        let (found, count) = (self.u32()?, self.count()?);
+        let found = self.u32()?;
+        let count = self.count()?;
         if (found, count) == (0, 0) {
             return Ok(Vec::new());
         }

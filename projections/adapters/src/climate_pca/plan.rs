@@ -62,7 +62,8 @@ fn result_blobs(done: &FinishedStage<'_>) -> Vec<Digest> {
 /// # Errors
 /// If the inputs or the previous stage's results are unusable.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let (spec, count): (Spec, _) = (parse_checked(past.spec), past.stages.len());
+    let spec: Spec = parse_checked(past.spec);
+    let count = past.stages.len();
     let stage = match past.stages.last().map(|done| (Stage::decode(done.plan), done)) {
         None => Stage::Convert(convert::stage(&spec, 0, blobs)?),
         Some((Stage::Convert(before), _)) if count < before.stages as usize => {
@@ -118,7 +119,8 @@ fn next(
     hints: PlanHints,
     blobs: &dyn Blobs,
 ) -> Result<Stage, Fault> {
-    let (size, order) = (matrix.size, matrix.size.order());
+    let size = matrix.size;
+    let order = matrix.size.order();
     memory::reserve(blobs, memory::catalog_bytes(size.samples, size.points))?;
     if done == Step::Mean {
         matrix.means.clone_from(&results);
@@ -151,12 +153,15 @@ fn next(
 /// # Errors
 /// If all points are masked, or there is a warning and the spec is `strict`.
 pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> Result<Option<String>, Fault> {
-    let (catalog, size) = (&anomalies.catalog, anomalies.matrix.size);
+    let catalog = &anomalies.catalog;
+    let size = anomalies.matrix.size;
     let means = anomalies.means(blobs, 0, 0..size.points)?;
     let mut warning = None;
     if let Some(point) = means.iter().position(|mean| *mean == PARTLY_MISSING) {
         let weight = if spec.has_areas() { "area" } else { "latitude" };
-        let (mut value, mut bytes, mut place) = ([0.0], Vec::new(), None);
+        let mut value = [0.0];
+        let mut bytes = Vec::new();
+        let mut place = None;
         for sample in 0..size.samples {
             anomalies.values(blobs, sample, point as u64, &mut bytes, &mut value)?;
             if value[0].is_nan() {
@@ -223,7 +228,8 @@ fn unpaid_ns(input: &Input, values: u64) -> u64 {
 
 fn solver_ns(size: Size, has_gram: bool) -> u64 {
     let product_ns = |entries: u64, vectors: u64| entries * (READ_NS + vectors.div_ceil(TERMS_PER_NS));
-    let (entries, basis) = (size.samples * size.points, size.basis_max().min(size.order()));
+    let entries = size.samples * size.points;
+    let basis = size.basis_max().min(size.order());
     let multiplied = if has_gram { size.order().pow(2) } else { 2 * entries };
     ITERATIONS_TYPICAL * (product_ns(multiplied, size.block()) + basis.pow(3)) + 3 * product_ns(entries, size.modes)
 }

@@ -133,7 +133,8 @@ impl Document for ClimatePcaResult {
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }
         if let Some(array) = pcs {
-            let (labels, notes) = (PC_LABELS.into_iter().take(mode_count).collect(), omitted.into_iter().collect());
+            let labels = PC_LABELS.into_iter().take(mode_count).collect();
+            let notes = omitted.into_iter().collect();
             report.section("Principal components", Content::TimeSeries(TimeSeries { array, labels, notes }));
         }
         report.plot_hint = Some("submit the job with `outputs=eofs` to get maps");

@@ -132,7 +132,8 @@ impl Dataset for PlainFile<'_> {
     }
 
     fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
-        let (shape, width) = (self.header.shape(variable), variable.kind.map_or(1, |kind| kind.bytes()));
+        let shape = self.header.shape(variable);
+        let width = variable.kind.map_or(1, |kind| kind.bytes());
         let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * width;
         let (runs, stride, run) = match slab {
             Some((axis, range)) => {
@@ -151,7 +152,8 @@ impl Dataset for PlainFile<'_> {
         let mut bytes = vec![0; (count * width) as usize];
         let mut rest = &mut bytes[..];
         for index in 0..runs {
-            let (mut at, end) = (index * stride + run.start, index * stride + run.end);
+            let mut at = index * stride + run.start;
+            let end = index * stride + run.end;
             while at < end {
                 let (part, after) = rest.split_at_mut((end - at).min(record - at % record) as usize);
                 self.blobs.read(
@@ -159,7 +161,8 @@ impl Dataset for PlainFile<'_> {
                     variable.begin + at / record * self.header.record_bytes + at % record,
                     part,
                 )?;
-                (at, rest) = (at + part.len() as u64, after);
+                at += part.len() as u64;
+                rest = after;
             }
         }
         Ok(bytes)

@@ -18,7 +18,8 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
     let mut seconds = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let Some(times) = file.times.as_ref().filter(|times| times.calendar.is_comparable(calendar)) else {
-            let (name, calendar) = (members.name(index), calendar.name());
+            let name = members.name(index);
+            let calendar = calendar.name();
             warnings
                 .push(format!("{name} has no times in the `{calendar}` calendar, so the time axis was not checked"));
             return None;
@@ -44,7 +45,8 @@ fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<Str
     let usual = positive.get(positive.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
         let first = found.next()?;
-        let (count, name) = (counted(1 + found.count() as u64, noun), members.name(owners[first] as usize));
+        let count = counted(1 + found.count() as u64, noun);
+        let name = members.name(owners[first] as usize);
         let date = times.calendar.format(all[first]);
         Some(format!("the time axis has {count} (the first at {date} in {name}); {consequence}"))
     };
@@ -128,7 +130,8 @@ pub fn trend_times(
     let mut totals = vec![(0.0, 0.0); size.groups as usize];
     for (sample, group) in groups.iter().enumerate() {
         let (sum, count) = &mut totals[*group as usize];
-        (*sum, *count) = (*sum + time(sample), *count + 1.0);
+        *sum += time(sample);
+        *count += 1.0;
     }
     let means = groups.iter().map(|group| totals[*group as usize]).map(|(sum, count)| sum / count);
     let centered: Vec<f64> = means.enumerate().map(|(sample, mean)| time(sample) - mean).collect();

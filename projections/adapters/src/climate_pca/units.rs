@@ -27,11 +27,13 @@ fn normalized(units: &str) -> String {
 
 /// Returns the scale and offset that convert values in `from` to `to`, or `None` if that is not known.
 pub fn conversion(from: &str, to: &str) -> Option<(f64, f64)> {
-    let (from, to) = (normalized(from), normalized(to));
+    let from = normalized(from);
+    let to = normalized(to);
     if from == to {
         return Some((1.0, 0.0));
     }
     let find = |units: &str| KNOWN.iter().find(|(.., spellings)| spellings.contains(&units));
-    let (from, to) = (find(&from)?, find(&to)?);
+    let from = find(&from)?;
+    let to = find(&to)?;
     (from.0 == to.0).then(|| (from.1 / to.1, (from.2 - to.2) / to.1))
 }

@@ -55,7 +55,8 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
     };
     let whole = matches!(step, Step::Mean | Step::Gram { .. }).then(|| 2 * memory::result_bytes(stage, 0));
     memory::reserve(blobs, memory::catalog_bytes(matrix.size.samples, matrix.size.points) + whole.unwrap_or(0))?;
-    let (anomalies, rng) = (Anomalies::open(matrix, blobs)?, CheckRng::new(&result[0], shard.into(), 0));
+    let anomalies = Anomalies::open(matrix, blobs)?;
+    let rng = CheckRng::new(&result[0], shard.into(), 0);
     let mut check = Check { anomalies, blobs, blob: result[0], rng };
     match step {
         Step::Mean => check.means(matrix.points_of(shard.into())),
@@ -115,7 +116,8 @@ impl Check<'_> {
         let Some(means) = self.whole(self.anomalies.matrix.size.coefficients() * width)? else {
             return Ok(CHECK_LENGTH);
         };
-        let (start, width) = (self.draw(0..width) as usize, width as usize);
+        let start = self.draw(0..width) as usize;
+        let width = width as usize;
         let masks = means.iter().zip(means[..width].iter().cycle());
         let mut bits =
             fails(masks.into_iter().all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
@@ -134,7 +136,8 @@ impl Check<'_> {
     fn tile(&mut self, [rows, columns]: &[Range<u64>; 2]) -> Result<u32, Fault> {
         let width = columns.end - columns.start;
         let Some(tile) = self.whole((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
-        let (row, column) = (self.draw(rows.clone()), self.draw(columns.clone()));
+        let row = self.draw(rows.clone());
+        let column = self.draw(columns.clone());
         let line = |index| self.anomalies.line(self.blobs, self.anomalies.matrix.size.is_dual(), index);
         let entry = tile[((row - rows.start) * width + column - columns.start) as usize];
         Ok(fails(tile.iter().all(|entry| entry.is_finite()), CHECK_FINITE)
@@ -149,17 +152,23 @@ impl Check<'_> {
         if self.blobs.bytes(&self.blob)? != 8 * solution::length(size, solution.modes) {
             return Ok(CHECK_LENGTH);
         }
-        let (sample, point) = (self.draw(0..size.samples), self.draw(0..size.points));
+        let sample = self.draw(0..size.samples);
+        let point = self.draw(0..size.points);
         let row = self.anomalies.line(self.blobs, true, sample)?;
         let column = self.anomalies.line(self.blobs, false, point)?;
         let total = solution.total()?;
-        let (mut previous, mut sum, mut earlier) = (f64::INFINITY, 0.0, vec![0.0; row.len()]);
+        let mut previous = f64::INFINITY;
+        let mut sum = 0.0;
+        let mut earlier = vec![0.0; row.len()];
         let mut bits = fails(total.is_finite(), CHECK_FINITE);
         // The variance that the modes do not explain, in the sample and at the point.
-        let (mut row_rest, mut column_rest) = (dot(&row, &row), dot(&column, &column));
+        let mut row_rest = dot(&row, &row);
+        let mut column_rest = dot(&column, &column);
         let mut slack = NORM_TOLERANCE * total + VARIANCE_MIN;
         for mode in 0..solution.modes {
-            let ((value, residual), pc, eof) = (solution.eigenvalue(mode)?, solution.pc(mode)?, solution.eof(mode)?);
+            let (value, residual) = solution.eigenvalue(mode)?;
+            let pc = solution.pc(mode)?;
+            let eof = solution.eof(mode)?;
             bits |= fails(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
             let is_orthonormal = is_dot(1.0, &eof, &eof, NORM_TOLERANCE) && is_dot(0.0, &eof, &earlier, NORM_TOLERANCE);
             let is_variance = is_dot(value, &pc, &pc, 0.0);
@@ -167,7 +176,8 @@ impl Check<'_> {
             let is_eigenvector = is_dot(value * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
             bits |= fails(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
             earlier.iter_mut().zip(&eof).for_each(|(sum, entry)| *sum += entry);
-            (previous, sum) = (value, sum + value);
+            previous = value;
+            sum += value;
             row_rest -= pc[sample as usize] * pc[sample as usize];
             column_rest -= value * eof[point as usize] * eof[point as usize];
             slack += 2.0 * residual;
@@ -182,8 +192,10 @@ impl Check<'_> {
     }
 
     fn reconstruction(&mut self, solution: Digest, member: usize) -> Result<u32, Fault> {
-        let (size, span) = (self.anomalies.matrix.size, self.anomalies.catalog.spans[member]);
-        let (row, point) = (self.draw(0..span.samples), self.draw(0..size.points));
+        let size = self.anomalies.matrix.size;
+        let span = self.anomalies.catalog.spans[member];
+        let row = self.draw(0..span.samples);
+        let point = self.draw(0..size.points);
         let catalog = &self.anomalies.catalog;
         let header = Header::c_order(Dtype::F64, &[vec![span.samples], catalog.grid.shape()].concat());
         if self.blobs.bytes(&self.blob)? != header.file_bytes() {

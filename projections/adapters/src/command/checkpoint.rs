@@ -30,16 +30,19 @@ pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
 /// Returns the entries of a checkpoint, whose paths have yet to be validated.
 pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
     let invalid = || Fault::new("bad-checkpoint", alloc::format!("blob {digest} is not a checkpoint"));
-    let (end, mut offset) = (blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?, [0; 8]);
+    let end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
+    let mut offset = [0; 8];
     blobs.read(digest, end, &mut offset)?;
     let length =
         end.checked_sub(u64::from_le_bytes(offset)).filter(|length| *length <= TREE_BYTES_MAX).ok_or_else(invalid)?;
     let mut index = alloc::vec![0; length as usize];
     blobs.read(digest, end - length, &mut index)?;
-    let (Index { mut entries, .. }, mut next) = (encoding::decode(&index).ok_or_else(invalid)?, 0u64);
+    let Index { mut entries, .. } = encoding::decode(&index).ok_or_else(invalid)?;
+    let mut next = 0u64;
     for entry in &mut entries {
         if let EntryKind::File { stored, .. } = &mut entry.kind {
-            (stored.digest, stored.offset) = (*digest, next);
+            stored.digest = *digest;
+            stored.offset = next;
             next = next.saturating_add(stored.bytes);
         }
     }

@@ -85,7 +85,9 @@ impl<'a> Grid<'a> {
     /// # Panics
     /// If there are too few tables.
     pub fn new(axes: &'a [Axis], tables: &'a [Table], names_of: fn(&Table) -> &[String]) -> Grid<'a> {
-        let (mut tables, mut dimensions, mut names) = (tables.iter(), Vec::new(), Vec::new());
+        let mut tables = tables.iter();
+        let mut dimensions = Vec::new();
+        let mut names = Vec::new();
         for axis in axes {
             let first = names.len();
             let (table, rows) = match axis.inline() {
@@ -119,7 +121,8 @@ impl<'a> Grid<'a> {
     pub fn period(&self, parameters: impl Iterator<Item = usize>) -> (u64, u64) {
         let used =
             BTreeSet::from_iter(parameters.map(|at| self.dimensions.partition_point(|one| one.parameters.end <= at)));
-        let (first, end) = (used.first().copied().unwrap_or(0), used.last().map_or(0, |last| last + 1));
+        let first = used.first().copied().unwrap_or(0);
+        let end = used.last().map_or(0, |last| last + 1);
         let rows = |some: &[Dimension<'_>]| some.iter().map(|one| one.rows).fold(1, u64::saturating_mul);
         (rows(&self.dimensions[end..]), rows(&self.dimensions[first..end]))
     }
@@ -372,7 +375,8 @@ impl Checker<'_> {
         let input = known(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
         let (stride, count) = self.grid.period(input.parameters());
         let group = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
-        let (mut groups, mut sizes) = (alloc::vec![(0u64, 0u64); count.div_ceil(group) as usize], BTreeMap::new());
+        let mut groups = alloc::vec![(0u64, 0u64); count.div_ceil(group) as usize];
+        let mut sizes = BTreeMap::new();
         for (row, (index, path)) in (0..).zip(self.grid.paths(&input)) {
             self.poll(row, faults)?;
             let named = path.select(files);
@@ -391,7 +395,8 @@ impl Checker<'_> {
                 .entry((named.first().map(InputFile::path), named.len()))
                 .or_insert_with(|| own.fold(0, u64::saturating_add));
             let (kib, rows) = &mut groups[(row / group) as usize];
-            (*kib, *rows) = (*kib + (bytes >> 10).min(u32::MAX.into()), *rows + 1);
+            *kib += (bytes >> 10).min(u32::MAX.into());
+            *rows += 1;
         }
         let means = groups.into_iter().flat_map(|(kib, rows)| core::iter::repeat_n((kib / rows) as u32, rows as usize));
         Some(Column::new(stride as u32, means))
@@ -433,7 +438,8 @@ impl Checker<'_> {
                 is_distinct &= dimension.rows == 1;
                 continue;
             }
-            let (mut values, mut hashes) = (first.clone(), Vec::with_capacity(dimension.telling_rows().end as usize));
+            let mut values = first.clone();
+            let mut hashes = Vec::with_capacity(dimension.telling_rows().end as usize);
             for row in dimension.telling_rows() {
                 self.poll(row, faults)?;
                 values.parameters.splice(dimension.parameters.clone(), dimension.row(row));

@@ -96,7 +96,8 @@ impl TryFrom<Listed> for Parsed {
 
 impl From<&InputFile> for Listed {
     fn from(file: &InputFile) -> Listed {
-        let (TreeEntry { path, kind, mtime_ns }, shared) = (file.entry.clone(), (!file.is_shared).then_some(false));
+        let TreeEntry { path, kind, mtime_ns } = file.entry.clone();
+        let shared = (!file.is_shared).then_some(false);
         let listed = Listed { path, mtime_ns, shared, writable: file.is_writable, ..Listed::default() };
         match kind {
             EntryKind::File { digest, is_executable: executable, stored: Slice { digest: blob, offset, bytes } } => {

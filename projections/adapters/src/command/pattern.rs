@@ -126,7 +126,8 @@ pub(super) fn check_globs(patterns: &[Pattern]) -> Result<(), String> {
 fn class(text: &str) -> Option<(Token, usize)> {
     let (inner, _) = text[1..].split_once(']')?;
     let members: Vec<char> = inner.strip_prefix('!').unwrap_or(inner).chars().collect();
-    let (mut ranges, mut rest) = (Vec::new(), &members[..]);
+    let mut ranges = Vec::new();
+    let mut rest = &members[..];
     while let [first, after @ ..] = rest {
         let (last, after) = if let ['-', last, after @ ..] = after { (last, after) } else { (first, after) };
         ranges.push((*first, *last));
@@ -145,7 +146,8 @@ fn start(path: &[char]) -> Vec<bool> {
 /// Unlike backtracking, this takes linear time whatever the pattern.
 fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
     // Whether the previous position, or any earlier one, was an end before this token.
-    let (mut previous, mut earlier) = (ends[0], ends[0]);
+    let mut previous = ends[0];
+    let mut earlier = ends[0];
     ends[0] &= !matches!(token, Token::Char(_) | Token::Class { .. });
     for (at, c) in path.iter().enumerate() {
         let here = ends[at + 1];
@@ -158,7 +160,8 @@ fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
             Token::Anything => here || earlier,
             Token::Folders => here || (earlier && *c == '/'),
         };
-        (previous, earlier) = (here, earlier || here);
+        previous = here;
+        earlier = earlier || here;
     }
     ends
 }
@@ -179,7 +182,8 @@ impl OutputTemplate {
     /// # Errors
     /// The pattern, possibly truncated, and why it is not a safe path.
     pub fn pattern(&self, values: &Values) -> Result<Pattern, (String, &'static str)> {
-        let (mut pattern, mut is_here) = (Pattern::default(), false);
+        let mut pattern = Pattern::default();
+        let mut is_here = false;
         for part in &self.0.0 {
             match part {
                 _ if pattern.text.len() > PATH_BYTES_MAX => break,

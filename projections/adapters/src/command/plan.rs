@@ -150,7 +150,8 @@ pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result
     let mut offset = 0;
     let extents = layout.extents.iter_mut().zip(&spec.each).filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
     for ((extent, _), table) in extents.zip(&tables) {
-        (extent.text, extent.starts) = (offset, offset + table.text.len() as u64);
+        extent.text = offset;
+        extent.starts = offset + table.text.len() as u64;
         offset = extent.starts + 4 * table.starts.len() as u64;
     }
     let program = encode(&Stored { spec: canonical(&spec), layout: layout.clone(), files });

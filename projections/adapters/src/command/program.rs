@@ -152,7 +152,8 @@ impl Program {
         let argv = self.argv.iter().map(&mut render).collect::<Result<_, _>>()?;
         let variables = self.env.iter().map(&mut render).collect::<Result<Vec<_>, _>>()?;
         let mut env: Vec<(String, String)> = spec.env.keys().cloned().zip(variables).collect();
-        let (mut inputs, mut seed) = (self.copied.clone(), values.seed.to_string());
+        let mut inputs = self.copied.clone();
+        let mut seed = values.seed.to_string();
         for (parameter, value) in self.tasks.parameters().iter().zip(&values.parameters) {
             env.push((format!("FORGE_PARAM_{}", parameter.name), value.clone()));
             // The variable always agrees with `{seed}`.

@@ -63,7 +63,8 @@ impl Planned {
     /// # Errors
     /// If a table cannot be read.
     pub fn identity(&self, task: ShardIndex, blobs: &dyn Blobs) -> Result<Digest, Fault> {
-        let (tasks, spec) = (&self.program.tasks, self.program.spec());
+        let tasks = &self.program.tasks;
+        let spec = self.program.spec();
         let is_limit = |name: &String| spec.memory_from.iter().chain(&spec.time_limit_from).any(|limit| limit == name);
         let values = tasks
             .parameters()
@@ -77,7 +78,8 @@ impl Planned {
 
     /// Compares what all tasks have in common.
     pub fn shared_change(&self, earlier: &Planned) -> Option<Change> {
-        let (new, old) = (self.program.spec(), earlier.program.spec());
+        let new = self.program.spec();
+        let old = earlier.program.spec();
         let [access, old_access] =
             [&new.options, &old.options].map(|options| (options.network, &options.secrets, &options.volumes));
         first_change([
@@ -104,7 +106,8 @@ impl Planned {
         earlier_task: ShardIndex,
         blobs: &dyn Blobs,
     ) -> Result<Option<Change>, Fault> {
-        let (new, old) = (self.invocation(task, blobs)?, earlier.invocation(earlier_task, blobs)?);
+        let new = self.invocation(task, blobs)?;
+        let old = earlier.invocation(earlier_task, blobs)?;
         let [variables, old_variables] =
             [&new, &old].map(|task| task.env.iter().filter(|(name, _)| !name.starts_with(PREFIX)));
         let [outputs, old_outputs] = [&new, &old].map(|task| (&task.outputs, task.required_count, &task.stdout));

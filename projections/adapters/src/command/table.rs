@@ -192,11 +192,15 @@ impl<'t> Records<'t> {
     fn next_record(&mut self) -> Result<Option<(usize, Vec<&str>)>, FileFault> {
         let blank = &self.rest[..self.rest.len() - self.rest.trim_start_matches(['\r', '\n']).len()];
         let line = self.line + blank.matches('\n').count();
-        let (mut read, mut written, mut count) = (0, 0, 0);
+        let mut read = 0;
+        let mut written = 0;
+        let mut count = 0;
         loop {
             let input = &self.rest.as_bytes()[read..];
             let step = self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
-            (read, written, count) = (read + step.1, written + step.2, count + step.3);
+            read += step.1;
+            written += step.2;
+            count += step.3;
             match step.0 {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::Record => break,
@@ -213,7 +217,8 @@ impl<'t> Records<'t> {
             }
         }
         let (raw, rest) = self.rest.split_at(read);
-        (self.rest, self.line) = (rest, self.line + raw.matches('\n').count());
+        self.rest = rest;
+        self.line += raw.matches('\n').count();
         let text = core::str::from_utf8(&self.fields[..written]).expect("only ASCII was removed from UTF-8 text");
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
         let fields: Vec<&str> = starts.zip(&self.ends[..count]).map(|(start, end)| &text[start..*end]).collect();

@@ -24,7 +24,8 @@ struct Part {
 
 impl TaskList {
     pub(crate) fn new(plans: Vec<Tasks>, is_open: bool) -> TaskList {
-        let (mut list, mut positions) = (TaskList::default(), BTreeMap::new());
+        let mut list = TaskList::default();
+        let mut positions = BTreeMap::new();
         for tasks in plans {
             let column = |parameter: &Parameter| {
                 let at = *positions.entry(parameter.name.clone()).or_insert(list.parameters.len());
@@ -34,7 +35,8 @@ impl TaskList {
                 }
                 at
             };
-            let (first, columns) = (list.count as u32, tasks.parameters().iter().map(column).collect());
+            let first = list.count as u32;
+            let columns = tasks.parameters().iter().map(column).collect();
             list.count += tasks.count();
             list.parts.push(Part { first, tasks: if is_open { tasks.among_others() } else { tasks }, columns });
         }
@@ -64,7 +66,8 @@ impl TaskList {
     /// # Errors
     /// If a table cannot be read.
     pub fn values(&self, task: u32, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
-        let (part, mut values) = (self.part(task), alloc::vec![String::new(); self.parameters.len()]);
+        let part = self.part(task);
+        let mut values = alloc::vec![String::new(); self.parameters.len()];
         for (column, value) in part.columns.iter().zip(part.tasks.values(task - part.first, blobs)?) {
             values[*column] = value;
         }

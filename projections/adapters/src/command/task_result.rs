@@ -264,7 +264,9 @@ pub fn fields_of(stdout: &[u8]) -> Option<String> {
     let line = stdout.trim_ascii_end().rsplit(|byte| matches!(byte, b'\n' | b'\r')).next()?.trim_ascii_start();
     let mut rest =
         core::str::from_utf8(line).ok().filter(|line| line.starts_with('{') && line.len() <= FIELDS_BYTES_MAX)?;
-    let (mut fields, mut is_quoted, mut is_escaped) = (String::new(), false, false);
+    let mut fields = String::new();
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     while let Some(next) = rest.chars().next() {
         let word = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
         let (taken, after) = rest.split_at(word.map_or(next.len_utf8(), str::len));

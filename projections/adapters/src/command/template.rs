@@ -82,13 +82,18 @@ impl Template {
     ///
     /// `{{` is a literal brace, and so is the `}}` that closes it. Any other `}}` stays as it is, as in nested JSON.
     pub fn parse(text: &str, names: &[String]) -> Result<Template, Unknown> {
-        let (mut parts, mut literal, mut rest, mut escapes) = (Vec::new(), String::new(), text, 0usize);
+        let mut parts = Vec::new();
+        let mut literal = String::new();
+        let mut rest = text;
+        let mut escapes = 0usize;
         while let Some(next) = rest.chars().next() {
             let mut bytes = next.len_utf8();
             if rest.starts_with("{{") {
-                (bytes, escapes) = (2, escapes + 1);
+                bytes = 2;
+                escapes += 1;
             } else if rest.starts_with("}}") && escapes > 0 {
-                (bytes, escapes) = (2, escapes - 1);
+                bytes = 2;
+                escapes -= 1;
             } else if next == '{'
                 && !literal.ends_with('$')
                 && let Some(end) = rest.bytes().take(PLACEHOLDER_BYTES_MAX).position(|byte| byte == b'}')

@@ -16,11 +16,12 @@ pub(super) const TREE_FACTOR: u64 = 6;
 
 /// Checks that all entries can be created in one folder, and that none leads out of it. They must be sorted by path.
 pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<(), FileFault> {
-    let (mut previous, mut folder_count) = ("", 0);
+    let mut previous = "";
+    let mut folder_count = 0;
     for TreeEntry { path, kind, .. } in items.iter().map(&entry) {
         let shared = path.bytes().zip(previous.bytes()).take_while(|(a, b)| a == b).count();
-        (previous, folder_count) =
-            (path, folder_count + path.bytes().skip(shared).filter(|byte| *byte == b'/').count());
+        previous = path;
+        folder_count += path.bytes().skip(shared).filter(|byte| *byte == b'/').count();
         if folder_count > TREE_ENTRIES_MAX {
             return Err(FileFault::new(
                 "bad-manifest",

@@ -49,7 +49,8 @@ pub fn holds_video(
     for (_, track) in boxes(&file.digest, find(0..file.bytes, "moov")?, blobs)? {
         // Source: ISO/IEC 14496-12, `VisualSampleEntry` and `SampleSizeBox`.
         let tables = find(track, "mdia/minf/stbl")?;
-        let (sides, count) = (word(find(tables.clone(), "stsd")?, 40)?, word(find(tables, "stsz")?, 8)?);
+        let sides = word(find(tables.clone(), "stsd")?, 40)?;
+        let count = word(find(tables, "stsz")?, 8)?;
         if (sides >> 16, sides & 0xffff) == size && u64::from(count) >= frame_count {
             return Ok(true);
         }

@@ -138,9 +138,11 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
     let single = match stage {
         Stage::Probe(source) => PROBE_NS + source.bytes * BYTE_NS,
         Stage::Encode { summary, segments, group_len } | Stage::Analyse { summary, segments, group_len } => {
-            let (mut video, mut runs) = (video.clone(), 1 + u64::from(video.args.two_pass));
+            let mut runs = 1 + u64::from(video.args.two_pass);
+            let mut video = video.clone();
             if matches!(stage, Stage::Analyse { .. }) {
-                (video.args.preset, runs) = (Word::new(video.codec.analysis_preset()), TRIAL_CRF_PERCENTS.len() as u64);
+                video.args.preset = Word::new(video.codec.analysis_preset());
+                runs = TRIAL_CRF_PERCENTS.len() as u64;
             }
             // The output is taken to be as large as the source.
             let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
@@ -231,8 +233,8 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             // The header states the display size, which may be less than the coded size.
             let decoded = frame_bytes(size, ASSUMED_FORMAT).max(4 * MIB);
             // With one side given, allow for an aspect ratio of 2:1.
-            let (width, height) =
-                (video.width.or(video.height.map(|h| 2 * h)), video.height.or(video.width.map(|w| 2 * w)));
+            let width = video.width.or(video.height.map(|h| 2 * h));
+            let height = video.height.or(video.width.map(|w| 2 * w));
             let sizes: Vec<_> = video.scaled_sizes().chain(width.zip(height)).collect();
             let encoded = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
             let held = encoder_frames(video);

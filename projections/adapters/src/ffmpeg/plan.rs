@@ -40,7 +40,8 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
             body: Stage::Probe(SourceSize::read(&spec.input, blobs)?).encode(),
         });
     };
-    let ((probed, outline), encoded) = (outline(probe, blobs)?, encoded_segments(past.stages));
+    let (probed, outline) = outline(probe, blobs)?;
+    let encoded = encoded_segments(past.stages);
     let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
     check_size(&spec, &outline, &encoded)?;
     let all = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment {
@@ -196,8 +197,8 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
 
 fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Option<String> {
     let args = &spec.video.args;
-    let (target, name) =
-        (u128::from(args.bitrate.or(args.maxrate)?), if args.bitrate.is_some() { "target" } else { "cap" });
+    let target = u128::from(args.bitrate.or(args.maxrate)?);
+    let name = if args.bitrate.is_some() { "target" } else { "cap" };
     let bytes: u128 = files.iter().map(|file| u128::from(file.blob.bytes)).sum();
     let actual = bytes * 8_000_000 / u128::from(outline.duration_us);
     let miss = if args.bitrate.is_some() { actual.abs_diff(target) } else { actual.saturating_sub(target) };

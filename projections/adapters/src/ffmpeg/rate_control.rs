@@ -22,7 +22,8 @@ pub type TrialSizes = [u64; 3];
 /// ```
 /// use forge_adapters::ffmpeg::rate_control::allocate;
 ///
-/// let (still, busy) = ([10, 10, 10], [20, 500, 5000]);
+/// let still = [10, 10, 10];
+/// let busy = [20, 500, 5000];
 /// assert_eq!(allocate(2000, &[(still, u64::MAX), (busy, u64::MAX), (busy, 600)]), [10, 1390, 600]);
 /// ```
 pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
@@ -30,7 +31,8 @@ pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
     const STEP: u64 = 1 << 32;
     let size_at = |level: u64, ([low, middle, high], cap): (TrialSizes, u64)| {
         let high = high.max(middle).max(low);
-        let (sizes, piece) = ([0, low, middle.max(low), high, high.saturating_mul(1000)], (level / STEP) as usize);
+        let sizes = [0, low, middle.max(low), high, high.saturating_mul(1000)];
+        let piece = (level / STEP) as usize;
         let part = u128::from(sizes[piece + 1] - sizes[piece]) * u128::from(level % STEP) / u128::from(STEP);
         (sizes[piece] + part as u64).min(cap)
     };
@@ -56,7 +58,8 @@ impl Buffer {
     /// A segment can spend the bits that it starts with, although the one before it may have left none. So the rate is
     /// lowered by enough to repay them within the segment, and the buffer by enough to hold them.
     pub fn of(args: &Args, outline: &Outline) -> Option<Buffer> {
-        let (rate, bits) = (args.maxrate?, args.bufsize?);
+        let rate = args.maxrate?;
+        let bits = args.bufsize?;
         let Some(shortest_us) = outline.segment_us.iter().rev().skip(1).min().map(|us| u128::from(*us)) else {
             return Some(Buffer { rate, bits, initial_bits: bits / 4 * 3 });
         };

@@ -69,7 +69,8 @@ impl Document for FfmpegResult {
     }
 
     fn numbers(&self) -> Numbers {
-        let (frames, (width, height)) = (self.frames, self.resolution);
+        let frames = self.frames;
+        let (width, height) = self.resolution;
         let counts = [("frames", frames), ("width", width), ("height", height)];
         let counts = counts.map(|(name, count)| (name.into(), f64::from(count)));
         [("output_bytes".into(), self.output.bytes as f64)].into_iter().chain(counts).collect()

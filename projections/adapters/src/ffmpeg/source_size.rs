@@ -47,10 +47,12 @@ type Atom = ([u8; 4], Range<u64>);
 ///
 /// Source: ISO/IEC 14496-12, 4.2.
 pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) -> Result<Vec<Atom>, Fault> {
-    let (mut found, mut header) = (vec![], [0; 16]);
+    let mut found = vec![];
+    let mut header = [0; 16];
     while found.len() < BOXES_MAX && range.end - range.start >= header.len() as u64 {
         blobs.read(input, range.start, &mut header)?;
-        let (fields, remaining) = (u128::from_be_bytes(header), range.end - range.start);
+        let fields = u128::from_be_bytes(header);
+        let remaining = range.end - range.start;
         let (header_bytes, size) = match (fields >> 96) as u64 {
             0 => (8, remaining),
             1 => (16, remaining.min(fields as u64)),

@@ -273,7 +273,8 @@ impl Args {
         self.bufsize = self.bufsize.or(self.maxrate.map(|rate| (2 * rate).min(super::rate_control::BITRATE_MAX)));
         // In x264, `qp=0` means lossless.
         if codec == VideoCodec::X264 && self.qp == Some(0) {
-            (self.qp, self.lossless) = (None, true);
+            self.qp = None;
+            self.lossless = true;
         }
         if codec == VideoCodec::Ffv1 && !self.lossless {
             let detail = "`ffv1` is always lossless";

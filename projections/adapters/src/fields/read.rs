@@ -47,7 +47,8 @@ impl Kind {
 impl Variant {
     /// Validates this variant's object, which may be omitted if it has no required fields.
     fn read(&self, spec: &Value, faults: &mut Faults) -> Option<Value> {
-        let (pointer, empty) = (format!("/spec{}", self.object), Value::Object(Map::new()));
+        let pointer = format!("/spec{}", self.object);
+        let empty = Value::Object(Map::new());
         let example = self.example.pointer(self.object).unwrap_or(&Value::Null);
         let given = spec.pointer(self.object).filter(|value| !value.is_null());
         if given.is_none() && self.fields.iter().any(|field| matches!(field.presence, Presence::Required)) {
@@ -133,7 +134,10 @@ impl<'a> Node<'a> {
 
     fn integer(&self, range: &RangeInclusive<u64>, faults: &mut Faults) -> Option<Value> {
         let float = self.cast("an integer", Value::as_f64, faults)?;
-        let (name, value, min, max) = (self.name(), self.value, *range.start(), *range.end());
+        let name = self.name();
+        let value = self.value;
+        let min = *range.start();
+        let max = *range.end();
         let nearest = match whole_number(value) {
             Some(number) if range.contains(&number) => return Some(number.into()),
             Some(number) => number.clamp(min, max),
@@ -217,7 +221,9 @@ impl<'a> Node<'a> {
 
     fn list(&self, items: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {
         let list = self.cast("an array", Value::as_array, faults)?;
-        let (min, max, found) = (*count.start(), *count.end(), list.len());
+        let min = *count.start();
+        let max = *count.end();
+        let found = list.len();
         let code = match items {
             // A long list of numbers belongs in a blob. A short one is reported by the adapter, which knows the length
             // that the other fields imply.
@@ -266,7 +272,8 @@ impl<'a> Node<'a> {
             faults.add(self.child(key, value).pointer, "unknown-field", detail, &fix);
         }
         let valid: Option<Vec<_>> = collect_all(fields.iter().map(|field| {
-            let (pointer, example) = (format!("{}/{}", self.pointer, field.name), &self.example[field.name]);
+            let pointer = format!("{}/{}", self.pointer, field.name);
+            let example = &self.example[field.name];
             let value = match (map.get(field.name).filter(|value| !value.is_null()), &field.presence) {
                 (Some(value), _) | (None, Presence::Default(value)) => value,
                 // A placeholder that `Kind::read` replaces with the variant's defaults.

@@ -38,7 +38,8 @@ fn schema(value: &Type, variants: &[Variant]) -> Value {
         Type::String => json!({"type": "string"}),
         Type::Formatted(format) => {
             let mut schema = format.keywords.clone();
-            (schema["type"], schema["examples"]) = (json!("string"), json!([format.example]));
+            schema["type"] = json!("string");
+            schema["examples"] = json!([format.example]);
             schema
         }
         Type::Enum(values) => json!({"type": "string", "enum": values}),

@@ -125,7 +125,8 @@ impl Accumulator for SampleAccumulator {
 
     fn estimate(&self) -> Option<Estimate> {
         let Summary { count, nan, positive_infinite, negative_infinite, .. } = self.merged;
-        let (sum, squares) = (self.sum.canonical(), self.squares.canonical());
+        let sum = self.sum.canonical();
+        let squares = self.squares.canonical();
         // Skip the histogram, sketches and tails, which may be large.
         let summary = Summary { count, nan, positive_infinite, negative_infinite, sum, squares, ..Summary::default() };
         let value = document::mean(&summary);

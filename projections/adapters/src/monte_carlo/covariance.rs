@@ -57,7 +57,8 @@ fn lower_triangle(count: usize, entry: impl Fn(usize, usize) -> f64) -> Result<V
     let mut triangle = Vec::with_capacity(triangle_index(count, 0));
     for i in 0..count {
         for j in 0..=i {
-            let (below, above) = (entry(i, j), entry(j, i));
+            let below = entry(i, j);
+            let above = entry(j, i);
             let size = libm::sqrt(entry(i, i)) * libm::sqrt(entry(j, j));
             // A negative variance makes `size` NaN, so the comparison fails.
             let is_rounding = (below - above).abs() <= tolerance * size;
@@ -119,7 +120,8 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
 
 /// Returns a dot product, summed in four interleaved parts so that the additions overlap. Every shard factors the matrix.
 fn dot(a: &[f64], b: &[f64]) -> f64 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<4>(), b.as_chunks::<4>());
+    let (a, a_rest) = a.as_chunks::<4>();
+    let (b, b_rest) = b.as_chunks::<4>();
     let mut sums = [0.0; 4];
     for (a, b) in a.iter().zip(b) {
         sums = [sums[0] + a[0] * b[0], sums[1] + a[1] * b[1], sums[2] + a[2] * b[2], sums[3] + a[3] * b[3]];

@@ -12,7 +12,8 @@ use dashu_int::UBig;
 
 /// Builds the document, which depends only on the spec and the samples.
 pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
-    let (mean, variance) = (mean(summary), variance(summary));
+    let mean = mean(summary);
+    let variance = variance(summary);
     let of_spec = warnings::of_spec(spec).into_iter().map(|warning| format!("{}; {}", warning.detail, warning.fix));
     MonteCarloResult {
         samples: summary.count,
@@ -37,7 +38,8 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
 
 /// The mean of all samples, rounded once. NaN and infinite samples propagate.
 pub fn mean(summary: &Summary) -> f64 {
-    let (up, down) = (summary.positive_infinite > 0, summary.negative_infinite > 0);
+    let up = summary.positive_infinite > 0;
+    let down = summary.negative_infinite > 0;
     if summary.nan > 0 || (up && down) {
         return f64::NAN;
     }

@@ -97,7 +97,8 @@ impl FineSketch {
 
     fn is_close(&self) -> bool {
         let coarse = |bucket: Option<&(u64, u64)>| bucket.map_or(0, |(key, _)| key >> (COARSE - self.shift));
-        let (first, last) = (coarse(self.buckets.first()), coarse(self.buckets.last()));
+        let first = coarse(self.buckets.first());
+        let last = coarse(self.buckets.last());
         last - first < SPAN && is_normal(first << COARSE)
     }
 
@@ -159,7 +160,8 @@ impl FineSketch {
 
 /// Returns the fine bucket that contains all of a summary's values, if there is one.
 fn one_bucket(summary: &Summary) -> Option<u64> {
-    let (min, max) = (summary.min.value(), summary.max.value());
+    let min = summary.min.value();
+    let max = summary.max.value();
     let key = |value: f64| value.to_bits() >> FINEST;
     (min.is_finite() && max.is_finite() && key(min) == key(max)).then(|| key(min))
 }

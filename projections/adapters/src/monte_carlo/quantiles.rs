@@ -13,7 +13,8 @@ use core::cmp::{max_by, min_by};
 pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     let count = summary.count - summary.nan;
     let (buckets, sketch_error) = sketched(summary);
-    let (lowest, highest) = (Side::new(buckets.iter().copied()), Side::new(buckets.iter().rev().copied()));
+    let lowest = Side::new(buckets.iter().copied());
+    let highest = Side::new(buckets.iter().rev().copied());
     let exact = [0, 1].map(|tail| Side::new(summary.tails[tail].iter().map(|kept| (SIGNS[tail] * kept.value(), 1))));
     let in_tail = |q: f64| plan::place_in_tail(q, count).and_then(|(tail, rank)| Some((tail, exact[tail].at(rank)?)));
     // By rank, a sketched quantile lies between the exact ones of the two tails, and so must its value.
@@ -71,10 +72,13 @@ struct Run {
 
 impl Side {
     fn new(values: impl Iterator<Item = (f64, u64)>) -> Side {
-        let (mut end, mut sum) = (0u64, 0.0);
+        let mut end = 0u64;
+        let mut sum = 0.0;
         let run = |(value, count): (f64, u64)| {
-            let (start, sum_before) = (end, sum);
-            (end, sum) = (end + count, sum + value * count as f64);
+            let start = end;
+            let sum_before = sum;
+            end += count;
+            sum += value * count as f64;
             Run { value, start, sum_before, end }
         };
         Side(values.filter(|(_, count)| *count > 0).map(run).collect())

@@ -116,7 +116,8 @@ impl Document for MonteCarloResult {
     }
 
     fn report(&self, spec: &Value, _metadata: &Metadata) -> Report {
-        let (params, summary) = (Params::deserialize(spec).ok(), self.summary());
+        let params = Params::deserialize(spec).ok();
+        let summary = self.summary();
         let quantity = params.as_ref().map_or_else(|| "Mean".into(), quantity);
         let caption = format!("{quantity}, from {}", counted(self.samples, "sample"));
         let mut report = Report { caption, ..Report::default() };
@@ -178,8 +179,8 @@ impl MonteCarloResult {
             edge.filter(|_| count > 0).map(|edge| (format!("{name} {}", rounded(edge.0)), count))
         };
         let inside = bins().map(|((from, to), count)| (format!("{} to {}", rounded(from), rounded(to)), count));
-        let (below, above) =
-            (tail("below", hist.edges.first(), hist.under), tail("above", hist.edges.last(), hist.over));
+        let below = tail("below", hist.edges.first(), hist.under);
+        let above = tail("above", hist.edges.last(), hist.over);
         let rows = below.into_iter().chain(inside).chain(above);
         let (rows, bars) =
             rows.map(|(bin, count)| (vec![bin, grouped(count), percent(share(count))], count as f64)).unzip();
@@ -188,9 +189,12 @@ impl MonteCarloResult {
 
     /// Suggests the same job with round bins that cover four standard deviations on either side of the mean.
     fn with_histogram(&self, spec: &Value) -> Option<FollowUp> {
-        let (mean, min, max) = (self.mean.finite()?, self.min.finite()?, self.max.finite()?);
+        let mean = self.mean.finite()?;
+        let min = self.min.finite()?;
+        let max = self.max.finite()?;
         let deviation = self.stderr.map_or(f64::INFINITY, |error| error.0 * libm::sqrt(self.samples as f64));
-        let (first, last) = (min.max(mean - 4.0 * deviation), max.min(mean + 4.0 * deviation));
+        let first = min.max(mean - 4.0 * deviation);
+        let last = max.min(mean + 4.0 * deviation);
         if last <= first {
             return None;
         }
@@ -204,7 +208,8 @@ impl MonteCarloResult {
         if let Some(Value::Array(outputs)) = spec.get_mut("outputs") {
             outputs.push("hist".into());
         }
-        let (reason, action) = ("This job did not compute a histogram.", "Rerun with a histogram");
+        let reason = "This job did not compute a histogram.";
+        let action = "Rerun with a histogram";
         Some(FollowUp { reason, action, spec: spec.into() })
     }
 }

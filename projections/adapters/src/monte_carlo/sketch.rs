@@ -177,7 +177,8 @@ impl Serialize for Sketch {
             };
             side.iter().map(gap).collect()
         };
-        let (positive, negative) = (gaps(&self.positive), gaps(&self.negative));
+        let positive = gaps(&self.positive);
+        let negative = gaps(&self.negative);
         Stored { shift: self.shift, zero: self.zero, positive, negative }.serialize(serializer)
     }
 }

@@ -64,14 +64,16 @@ impl Summary {
     /// Merges another summary, except for its sums and tails.
     pub(super) fn merge(&mut self, more: &Summary) {
         // Whether each side has any non-NaN values.
-        let (before, new) = (self.count > self.nan, more.count > more.nan);
+        let before = self.count > self.nan;
+        let new = more.count > more.nan;
         self.count += more.count;
         self.nan += more.nan;
         self.positive_infinite += more.positive_infinite;
         self.negative_infinite += more.negative_infinite;
         let mut range = MinMax::default();
         range.add(&[self.min, self.max, more.min, more.max].map(FloatBits::value));
-        (self.min, self.max) = (range.min(), range.max());
+        self.min = range.min();
+        self.max = range.max();
         if let (Some(hist), Some(more)) = (&mut self.hist, &more.hist) {
             hist.merge(more);
         }
@@ -107,7 +109,8 @@ impl Summary {
         let (mut summary, mut rest) = postcard::take_from_bytes::<Summary>(bytes).ok()?;
         if !rest.is_empty() {
             let (fine, behind) = postcard::take_from_bytes(rest).ok()?;
-            (summary.fine_sketch, rest) = (Some(fine), behind);
+            summary.fine_sketch = Some(fine);
+            rest = behind;
         }
         (rest.is_empty() && summary.format == FORMAT).then_some(summary)
     }

@@ -87,7 +87,8 @@ fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
 }
 
 fn range_is_consistent(summary: &Summary, finite: u64) -> bool {
-    let (min, max) = (summary.min.value(), summary.max.value());
+    let min = summary.min.value();
+    let max = summary.max.value();
     if summary.count == summary.nan {
         return min.is_nan() && max.is_nan();
     }
@@ -126,7 +127,8 @@ fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
 
 fn sum_is_bounded(summary: &Summary, finite: u64) -> bool {
     let sum = summary.sum.integer();
-    let (min, max) = (summary.min.value(), summary.max.value());
+    let min = summary.min.value();
+    let max = summary.max.value();
     if finite == 0 {
         return sum.is_zero();
     }
@@ -136,7 +138,8 @@ fn sum_is_bounded(summary: &Summary, finite: u64) -> bool {
 }
 
 fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
-    let (sum, squares) = (summary.sum.integer(), summary.squares.integer());
+    let sum = summary.sum.integer();
+    let squares = summary.squares.integer();
     if squares < IBig::ZERO {
         return false;
     }
@@ -162,7 +165,8 @@ fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
 }
 
 fn model_allows(model: &Model, summary: &Summary) -> bool {
-    let (min, max) = (summary.min.value(), summary.max.value());
+    let min = summary.min.value();
+    let max = summary.max.value();
     match model {
         // An antithetic pair averages to 2 if only one of its points is inside the circle.
         Model::Pi => {

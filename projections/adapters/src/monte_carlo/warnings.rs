@@ -44,7 +44,8 @@ struct Found(Vec<Warning>);
 
 /// Returns the warnings that follow from a valid spec.
 pub fn of_spec(spec: &Spec) -> Vec<Warning> {
-    let (mut found, model) = (Found::default(), spec.model());
+    let mut found = Found::default();
+    let model = spec.model();
     if let Some(gbm) = model.gbm() {
         found.market(gbm);
     }
@@ -76,7 +77,8 @@ impl Found {
         self.percentage("rate", gbm.rate, RATE_PLAUSIBLE_MAX);
         self.percentage("dividend_yield", gbm.dividend_yield, RATE_PLAUSIBLE_MAX);
         if gbm.maturity >= MATURITY_IMPLAUSIBLE_MIN {
-            let (given, years) = (rounded(gbm.maturity), argument(gbm.maturity / 365.0));
+            let given = rounded(gbm.maturity);
+            let years = argument(gbm.maturity / 365.0);
             let detail = format!("`maturity` is in years, so the option expires in {given} years");
             let fix = format!("for {given} days, use `params.maturity={years}`");
             self.add("/params/maturity", "implausible-unit", detail, fix);
@@ -88,7 +90,8 @@ impl Found {
         self.percentage("xi", heston.xi, XI_PLAUSIBLE_MAX);
         for (name, variance) in [("v0", heston.v0), ("theta", heston.theta)] {
             if variance > VARIANCE_PLAUSIBLE_MAX {
-                let (given, volatility) = (rounded(variance), percent(libm::sqrt(variance)));
+                let given = rounded(variance);
+                let volatility = percent(libm::sqrt(variance));
                 let detail = format!("`{name}` is a variance, so {given} means a volatility of {volatility}");
                 let fix = format!("for a volatility of 20%, use `params.{name}=0.04`");
                 self.add(&format!("/params/{name}"), "implausible-unit", detail, fix);
@@ -209,7 +212,9 @@ pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f6
         return non_finite_warnings("samples", summary.nan, infinite).collect();
     }
     let Some(variance) = variance else { return Vec::new() };
-    let (min, max, count) = (summary.min.value(), summary.max.value(), summary.count as f64);
+    let min = summary.min.value();
+    let max = summary.max.value();
+    let count = summary.count as f64;
     let distance = (max - mean).max(mean - min);
     let share = distance / variance * distance / (count - 1.0);
     let warning = if min == max {

@@ -25,7 +25,8 @@ fn index_bytes(count: u32) -> u64 {
 
 /// Returns the number of items, once it is known that there is room for their index.
 pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault> {
-    let (size, mut word) = (items.bytes(blobs)?, [0; 8]);
+    let size = items.bytes(blobs)?;
+    let mut word = [0; 8];
     if size < 8 {
         return Err(invalid(format!("the items have {size} bytes, which is too short for their count")));
     }
@@ -46,7 +47,8 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
 /// Checks that the offsets divide all bytes after the index among the items, and that none is empty.
 pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<(), FileFault> {
     let count = count(items, blobs)?;
-    let (offset_count, mut previous) = (u64::from(count) + 1, None);
+    let offset_count = u64::from(count) + 1;
+    let mut previous = None;
     for first in (0..offset_count).step_by(PART_OFFSETS as usize) {
         let mut part = vec![[0; 8]; (offset_count - first).min(PART_OFFSETS) as usize];
         items.read(8 + 8 * first, part.as_flattened_mut(), blobs)?;
@@ -77,7 +79,8 @@ pub(super) fn ranges(
     if batch.is_empty() {
         return Err(outside());
     }
-    let (size, mut offsets) = (items.bytes(blobs)?, vec![[0; 8]; batch.len() + 1]);
+    let size = items.bytes(blobs)?;
+    let mut offsets = vec![[0; 8]; batch.len() + 1];
     items.read(8 + 8 * u64::from(batch.start), offsets.as_flattened_mut(), blobs)?;
     let position = |offset: [u8; 8]| u64::from_le_bytes(offset).saturating_add(index_bytes(count));
     let ranges = offsets.windows(2).map(|pair| position(pair[0])..position(pair[1]));

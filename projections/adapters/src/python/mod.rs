@@ -65,8 +65,10 @@ struct PlanBody {
 impl PlanBody {
     fn new(spec: &[u8], arguments: Vec<Digest>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
         let parsed: Spec = parse_checked(spec);
-        let (has_outputs, Spec { items, batch_size, options, function, objects, .. }) = (parsed.has_outputs(), parsed);
-        let (item_bytes, items) = (items.bytes(blobs)?, items::count(&items, blobs)?);
+        let has_outputs = parsed.has_outputs();
+        let Spec { items, batch_size, options, function, objects, .. } = parsed;
+        let item_bytes = items.bytes(blobs)?;
+        let items = items::count(&items, blobs)?;
         let sized = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
         let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
         let inputs =

@@ -21,7 +21,8 @@ impl core::fmt::Display for Estimate {
 /// Rounds to two significant digits of the error: `10.45062` and `0.00131` become `10.4506 ± 0.0013`.
 pub fn estimate(value: f64, error: f64) -> Estimate {
     let (scale, unit) = unit_of(value);
-    let (value, error) = (value / scale, error / scale);
+    let value = value / scale;
+    let error = error / scale;
     if !(error.is_finite() && error > 0.0) {
         return Estimate { value: rounded(value), error: "0".into(), unit };
     }

@@ -63,7 +63,8 @@ fn paths(files: &[InputFile]) -> Vec<&str> {
 #[test]
 fn tasks_are_the_product_of_the_axes_with_the_last_one_fastest() {
     let blobs = MemoryBlobs::default();
-    let (models, sites) = (blobs.keep(b"model,depth\nsmall,1\n\"x\ny\",\n"), blobs.keep(b"site\nA\nB\nC\n"));
+    let models = blobs.keep(b"model,depth\nsmall,1\n\"x\ny\",\n");
+    let sites = blobs.keep(b"site\nA\nB\nC\n");
     let each = json!([{"table": models}, {"name": "n", "from": -2, "to": 3, "step": 4}, {"table": sites}]);
     let spec = json!({"argv": ["run", "{model}/{n}/{site}", "{task}"], "each": each, "env": {"DEPTH": "d{depth}"}});
     let job = Job::plan(spec, blobs);

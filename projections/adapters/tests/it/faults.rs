@@ -100,7 +100,8 @@ fn defaults_depend_on_the_model() {
     let bootstrap = filled(json!({"model": "bootstrap", "params": {"column": format!("blake3:{}", "7".repeat(64))}}));
     assert_eq!((&bootstrap["samples"], &bootstrap["quantiles"]), (&json!(10_000), &json!([0.025, 0.975])));
     let mut barrier = good("european");
-    (barrier["model"], barrier["params"]["barrier"]) = (json!("barrier"), json!(90));
+    barrier["model"] = json!("barrier");
+    barrier["params"]["barrier"] = json!(90);
     barrier["params"]["knock"] = json!("out");
     let barrier = filled(barrier);
     assert_eq!([&barrier["params"]["direction"], &barrier["params"]["monitoring"]], ["down", "continuous"]);

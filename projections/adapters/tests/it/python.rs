@@ -20,13 +20,15 @@ struct Job {
 impl Job {
     /// Plans a job with more `settings`. Each item's pickle is its number in decimal.
     fn plan(count: u64, settings: &Value) -> Job {
-        let (mut index, mut pickles) = (vec![count, 0], String::new());
+        let mut index = vec![count, 0];
+        let mut pickles = String::new();
         for item in 0..count {
             pickles += &item.to_string();
             index.push(pickles.len() as u64);
         }
         let items: Vec<u8> = index.into_iter().flat_map(u64::to_le_bytes).chain(pickles.into_bytes()).collect();
-        let (blobs, mut spec) = (MemoryBlobs::default(), settings.clone());
+        let blobs = MemoryBlobs::default();
+        let mut spec = settings.clone();
         spec["python"] = "3.10".into();
         spec["function"] = json!({"base64": "Ti4="});
         spec["items"] = json!(blobs.keep(&items));
@@ -78,7 +80,8 @@ fn batches_cover_every_item_once_and_in_order() {
 
 #[test]
 fn spec_is_a_blob_only_in_a_large_job() {
-    let (small, large) = (Job::plan(100, &json!({})), Job::plan(70_000, &json!({})));
+    let small = Job::plan(100, &json!({}));
+    let large = Job::plan(70_000, &json!({}));
     assert_eq!((small.payload(0).inline_spec.is_some(), small.blobs.digests().len()), (true, 1));
     assert_eq!((large.payload(0).inline_spec.is_some(), large.blobs.digests().len()), (false, 2));
     assert_eq!(large.calls(69_999), [(69_999, "69999".to_string())]);
@@ -86,8 +89,8 @@ fn spec_is_a_blob_only_in_a_large_job() {
 
 #[test]
 fn failed_call_is_split_from_the_earlier_ones_of_its_batch() {
-    let (earlier, value) =
-        (Some(EarlierCalls { count: 3, duration_ms: 5, value_bytes: 3 }), Some(TaskValue::Inline(b"abcd".into())));
+    let earlier = Some(EarlierCalls { count: 3, duration_ms: 5, value_bytes: 3 });
+    let value = Some(TaskValue::Inline(b"abcd".into()));
     let parts = |outcome| {
         let result = TaskResult { outcome, duration_ms: 12, earlier, value: value.clone(), ..TaskResult::default() };
         let parts = Python.outcomes(&result.encode().into()).into_iter();

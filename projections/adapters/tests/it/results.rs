@@ -173,7 +173,8 @@ fn type_name(value: &Type) -> (String, &[Field]) {
 
 fn reference_rows(prefix: &str, fields: &[Field]) -> String {
     let row = |field: &Field| {
-        let ((name, nested), path) = (type_name(&field.value), format!("{prefix}{}", field.name));
+        let (name, nested) = type_name(&field.value);
+        let path = format!("{prefix}{}", field.name);
         format!("| `{path}` | {name} | {} |\n{}", field.description, reference_rows(&format!("{path}."), nested))
     };
     fields.iter().filter(|field| !["kind", "format", "warnings"].contains(&field.name)).map(row).collect()

@@ -198,7 +198,8 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         )
     })?;
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
-    let (mut providers, demand) = (BTreeSet::new(), Demand::of_job(e));
+    let mut providers = BTreeSet::new();
+    let demand = Demand::of_job(e);
     for agent in world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand)) {
         providers.insert(world.agents[agent].provider);
         if providers.len() >= usize::from(needed) {
@@ -224,7 +225,8 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
 /// # Errors
 /// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would not help.
 pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64, may_wait: bool) -> Admitted {
-    let (project, load) = (world.tenants.require(id)?, world.jobs.load(id));
+    let project = world.tenants.require(id)?;
+    let load = world.jobs.load(id);
     let ProjectLoad { open_count, unplanned_count, remaining_count, .. } = load;
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
@@ -250,7 +252,8 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
             "project `{name}` has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
         ));
     }
-    let (quota, in_use) = (project.accumulator_bytes_max(), load.accumulator_bytes + load.expected_accumulator_bytes);
+    let quota = project.accumulator_bytes_max();
+    let in_use = load.accumulator_bytes + load.expected_accumulator_bytes;
     let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
     if accumulator_bytes > quota {
         return over_quota(format!("{}, which exceeds the quota of project `{name}` ({quota} bytes)", needs()));

@@ -15,7 +15,8 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     let names = e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
     world.jobs.submit(e, names, by.copied().unwrap_or_default(), adapter, prices, world.now());
     world.tenants.count_submission(e.project, world.at);
-    let (id, blobs) = (JobId::from_event(world.batch.index), world.tenants.blobs_mut());
+    let id = JobId::from_event(world.batch.index);
+    let blobs = world.tenants.blobs_mut();
     blobs.hold_inputs(e.project, id, &e.inputs);
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
     tasks::reuse::submitted(world, id, e);
@@ -49,12 +50,15 @@ pub fn effect_failed(world: &mut World, e: &EffectFailed) {
 
 pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let job = &world.jobs[e.job];
-    let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
+    let adapter = job.adapter(adapters);
+    let spec = &job.submitted.spec;
+    let project = job.project();
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let mut demand = world.demand_of(&job.submitted, job.consent.clone());
     demand.required.software.extend_from_slice(&job.builds);
-    let (reliance, verify) = (Reliance::of(adapter, spec, &plan), job.submitted.verify);
+    let reliance = Reliance::of(adapter, spec, &plan);
+    let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
     // A shard of a built-in kind typically reads only one of the job's blobs.
     let inputs = &job.submitted.inputs;
@@ -126,7 +130,8 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 }
 
 pub fn reduced(world: &mut World, e: &JobReduced) {
-    let (stages, accumulators) = (world.jobs[e.job].valid_stages(), world.aggregation.accumulators());
+    let stages = world.jobs[e.job].valid_stages();
+    let accumulators = world.aggregation.accumulators();
     let unchecked: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
     world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);

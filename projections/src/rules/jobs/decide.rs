@@ -19,7 +19,10 @@ pub fn successes(d: &mut Decider<'_>) {
             continue;
         }
         let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
-        let (version, digest, bytes, evidence) = (result.version, result.digest, result.bytes, job.evidence);
+        let version = result.version;
+        let digest = result.digest;
+        let bytes = result.bytes;
+        let evidence = job.evidence;
         d.emit(JobSucceeded { job: id, version, digest, bytes, structural, evidence });
         release_escrow(d, id);
     }

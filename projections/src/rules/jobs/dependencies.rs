@@ -30,7 +30,8 @@ pub fn is_dependency_folder(path: &str) -> bool {
 /// If the dependency is not a job of the project, or can no longer succeed. One that has retired is found only if it
 /// [is met](Dependency::is_met) or has been [reinstated](World::reinstate).
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
-    let (id, pointer) = (dependency.job, format!("/after/{position}/job"));
+    let id = dependency.job;
+    let pointer = format!("/after/{position}/job");
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
     let reject = |code: &str, detail, remedy| {
         Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))

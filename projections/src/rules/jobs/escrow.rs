@@ -34,7 +34,8 @@ impl<'w> Escrow<'w> {
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
         let job = world.jobs.open(id)?;
         job.metering?;
-        let (price, meter) = (world.ledger.price_of(job)?, world.scheduler.attempts().meter(id));
+        let price = world.ledger.price_of(job)?;
+        let meter = world.scheduler.attempts().meter(id);
         let work = world.scheduler.work(id);
         let new = work.and_then(|work| work.unassigned.first()).map(|run| run.next);
         let next = new.or_else(|| work?.pending_retries().next().map(|(task, _)| task)).unwrap_or(0);
@@ -70,10 +71,14 @@ impl<'w> Escrow<'w> {
 
     /// Returns what can still be added, and the limit that decides that.
     fn headroom(&self) -> (u128, CreditLimit) {
-        let (world, id) = (self.world, self.job.project());
-        let (project, held) = (&world.tenants[id], self.job.hold.map_or(0, |hold| hold.amount.0));
-        let (available, reserved) = (world.ledger.available(id), world.ledger.escrow(id));
-        let (own, spent) = (self.job.submitted.limits.max_credits(), Credits(self.job.charged));
+        let world = self.world;
+        let id = self.job.project();
+        let project = &world.tenants[id];
+        let held = self.job.hold.map_or(0, |hold| hold.amount.0);
+        let available = world.ledger.available(id);
+        let reserved = world.ledger.escrow(id);
+        let own = self.job.submitted.limits.max_credits();
+        let spent = Credits(self.job.charged);
         let others = [
             own.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
             project.credits_left_today(world.at).map(|left| (left.0, CreditLimit::Today(left))),
@@ -106,7 +111,8 @@ impl<'w> Escrow<'w> {
         if self.shortfall(1) <= headroom {
             return Ok(self.top_up(1));
         }
-        let (project, cost) = (self.job.project(), Credits(self.per_task));
+        let project = self.job.project();
+        let cost = Credits(self.per_task);
         Err(Failure::Credits { project, expense: Expense::Task, cost, limit })
     }
 
@@ -142,10 +148,8 @@ impl<'w> Escrow<'w> {
     /// Returns what the job can give back while it starts no tasks: nothing until it holds several times what it needs.
     pub fn surplus(&self) -> Option<Credits> {
         let margin = self.step() + self.price_of_running(ADVANCE_MS.0);
-        let (spare, is_idle) = (
-            self.balance.saturating_sub(self.needed_for(0)),
-            self.job.queued_count() == 0 || self.job.paused.is_some(),
-        );
+        let spare = self.balance.saturating_sub(self.needed_for(0));
+        let is_idle = self.job.queued_count() == 0 || self.job.paused.is_some();
         (is_idle && spare > 4 * margin).then(|| Credits(spare - margin))
     }
 }

@@ -45,8 +45,10 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
         return reject_total(Expense::PlannedStages, total, CreditLimit::Job { max, spent: Credits(0) });
     }
     check_accumulator_quota(world, job)?;
-    let (id, project) = (job.project(), &world.tenants[job.project()]);
-    let (available, reserved) = (world.ledger.available(id), world.ledger.escrow(id));
+    let id = job.project();
+    let project = &world.tenants[job.project()];
+    let available = world.ledger.available(id);
+    let reserved = world.ledger.escrow(id);
     if cost > available {
         return reject(CreditLimit::Balance { available, reserved });
     }
@@ -112,8 +114,10 @@ fn exceeds_own_limit(world: &World, id: JobId) -> bool {
 
 /// Starts a job's current stage, for which credits have been reserved, or adds to the escrow of a job with tasks.
 pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
-    let (now, job) = (world.now(), &world.jobs[e.job]);
-    let (project, is_admitted) = (job.project(), job.hold.is_some());
+    let now = world.now();
+    let job = &world.jobs[e.job];
+    let project = job.project();
+    let is_admitted = job.hold.is_some();
     world.tenants.spend(project, e.amount, now);
     let price = match job.metering {
         Some(_) if is_admitted => {

@@ -43,8 +43,8 @@ impl Obstacle {
             Test::Meets(part) => {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
-                let (detail, other_versions) =
-                    (unmet(world, condition, &closest, agent, unit), other_versions(world, condition, &closest));
+                let detail = unmet(world, condition, &closest, agent, unit);
+                let other_versions = other_versions(world, condition, &closest);
                 let available =
                     other_versions.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
                 let remedy = Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into());
@@ -55,7 +55,8 @@ impl Obstacle {
 }
 
 fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
-    let (project, name) = (needed.project, &needed.project_name);
+    let project = needed.project;
+    let name = &needed.project_name;
     let lacking = |what: &str, missing: &dyn Fn(&CommandConsent) -> Vec<String>, remedy: fn(String) -> Remedy| {
         let names = closest
             .iter()

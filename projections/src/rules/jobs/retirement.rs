@@ -40,7 +40,8 @@ pub fn retire_due(d: &mut Decider<'_>) {
 
 /// Removes a settled job from the state, and hands its record to the projection of retired jobs unless it was deleted.
 pub fn retired(world: &mut World, id: JobId) {
-    let (job, checks) = (world.jobs.retire(id), world.verification.of_job(id));
+    let job = world.jobs.retire(id);
+    let checks = world.verification.of_job(id);
     world.verification.remove_job(id);
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);

@@ -33,7 +33,8 @@ pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     let shard_count = world.jobs.get(e.job).map(|job| job.shard_count);
     let shard_count = shard_count.or(world.jobs.may_be_retired(e.job).then_some(JOB_SHARDS_MAX));
     let shard_count = shard_count.ok_or_else(|| Rejection::not_found(e.job))?;
-    let (chain, count) = (&world.aggregation.chains()[e.agent], e.shards.count());
+    let chain = &world.aggregation.chains()[e.agent];
+    let count = e.shards.count();
     ensure(e.position == chain.position() + 1, || Rejection::internal("result positions must be consecutive"))?;
     ensure(chain.unsigned_count() + count <= UNSIGNED_COUNT_MAX, || Rejection::TooManyUnsigned {
         limit: UNSIGNED_COUNT_MAX,
@@ -63,7 +64,8 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
     ensure(is_trusted && !world.jobs[e.job].is_critical(), || reject("it could not be verified"))?;
     let (_, remaining) =
         world.remaining_cells(e.job, e.shard, adapters).ok_or_else(|| reject("the shard cannot be resumed"))?;
-    let (partial, left) = (world.aggregation.partial_shards(), remaining.end - remaining.start);
+    let partial = world.aggregation.partial_shards();
+    let left = remaining.end - remaining.start;
     let previous = partial.checkpoint(e.job, e.shard).map_or(0, |checkpoint| checkpoint.cells);
     ensure((previous.saturating_add(left.div_ceil(CHECKPOINT_STEPS_MAX))..left).contains(&e.cells), || {
         reject("it is too close to the previous one, or not before the end of the shard")

@@ -19,7 +19,8 @@ pub fn received(world: &mut World, e: &ResultReceived) {
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
     let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(world.at));
     let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
-    let (deadline, now) = (world.cluster.deadline(world.at.after(wait)), world.now());
+    let deadline = world.cluster.deadline(world.at.after(wait));
+    let now = world.now();
     world.aggregation.chains_mut().append(e, deadline, now);
     world.batch.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
 }
@@ -37,7 +38,9 @@ fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, ou
 }
 
 pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
-    let (now, count, is_spot_check) = (world.now(), e.shards.count(), e.class == Class::Recomputed);
+    let now = world.now();
+    let count = e.shards.count();
+    let is_spot_check = e.class == Class::Recomputed;
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
     let finished = tasks::rows::Finished::read(world, e, adapters);
     let outcome = match finished {
@@ -153,7 +156,8 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
 
     // Consecutive identical results are folded in one step.
     for group in work.chunk_by(|(a, a_bytes), (b, b_bytes)| a.lease.job == b.lease.job && a_bytes == b_bytes) {
-        let (job, bytes) = (group[0].0.lease.job, group[0].1);
+        let job = group[0].0.lease.job;
+        let bytes = group[0].1;
         let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
         fold(world, job, agent, &shards, bytes, adapters);
         for (result, _) in group {

@@ -13,7 +13,8 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
         let world = &*d.world;
         let mut results = world.aggregation.chains()[agent].unsigned_from(position);
         let first = results.next().expect("an undecided result is in its agent's chain");
-        let (LeaseId { job, shard, attempt }, verdict) = (first.lease, judge(world, agent, first));
+        let LeaseId { job, shard, attempt } = first.lease;
+        let verdict = judge(world, agent, first);
         // One event covers the following results of the same delivery that have the same verdict.
         let mut shards = Runs::one(shard);
         let alike = results.take_while(|next| next.received == first.received && judge(world, agent, next) == verdict);

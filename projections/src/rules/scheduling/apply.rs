@@ -18,7 +18,9 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
         let builds = outsiders::builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
         world.jobs.pin(e.job, builds);
     }
-    let (now, count, job) = (world.now(), e.shards.count(), &world.jobs[e.job]);
+    let now = world.now();
+    let count = e.shards.count();
+    let job = &world.jobs[e.job];
     // The cause is whichever came later: the shard becoming available, or the agent becoming free.
     let freed_by = world.scheduler.workers()[e.agent].freed_by;
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
@@ -40,7 +42,8 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 
 /// Ends leases without a result, which are all for work or all for spot checks, and arranges for their retry.
 pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
-    let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
+    let now = world.now();
+    let LeaseEnd { agent, job, attempt, shards, .. } = end;
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);

@@ -109,7 +109,8 @@ pub(super) fn place(
     is_eligible: impl Fn(AgentId) -> bool,
 ) -> Option<(AgentId, u64)> {
     let world = &*d.world;
-    let (job, passed_over) = (&world.jobs[id], Cell::new(0));
+    let job = &world.jobs[id];
+    let passed_over = Cell::new(0);
     let acceptable = LazyCell::new(|| outsiders::acceptable_builds(d, id, demand));
     let has_builds = |agent| match job.is_unpinned() {
         true => acceptable.contains(&outsiders::builds_of(world, job, agent)),
@@ -162,7 +163,8 @@ pub fn assign_retries(d: &mut Decider<'_>) {
         return;
     }
     let ready: Vec<_> = d.world.scheduler.ready_retries(d.world.at).take(RETRIES_SEEN_MAX).collect();
-    let (is_cut_short, mut ready) = (ready.len() == RETRIES_SEEN_MAX, ready.into_iter().peekable());
+    let is_cut_short = ready.len() == RETRIES_SEEN_MAX;
+    let mut ready = ready.into_iter().peekable();
     while let Some((ready_at, job, shard)) = ready.next()
         && d.may_assign()
     {
@@ -212,13 +214,15 @@ pub fn assign_retries(d: &mut Decider<'_>) {
 fn assign_new(d: &mut Decider<'_>) {
     let mut line = line_of(d.world, 0..d.world.scheduler.shape_count());
     // Each assignment advances virtual times, so the line is then formed anew, without the shapes that did not fit.
-    let (shape_count, mut unplaceable) = (d.world.scheduler.shape_count(), BTreeSet::new());
+    let shape_count = d.world.scheduler.shape_count();
+    let mut unplaceable = BTreeSet::new();
     while let Some(Reverse((_, project, _, shape, job))) = line.pop()
         && d.may_assign()
     {
         let world = &*d.world;
         let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
-        let (first, waiting) = (unassigned[0].next, unassigned.iter().map(UnassignedRun::count).sum());
+        let first = unassigned[0].next;
+        let waiting = unassigned.iter().map(UnassignedRun::count).sum();
         let stage = world.jobs[job].stage_of(first).expect("queued shards are planned");
         let demand = &*stage.demand_of(first);
         let Some((agent, room)) = place(d, (job, first), demand, |_| true) else {
@@ -273,7 +277,8 @@ struct Stragglers {
 /// Returns the shards of a straggling grant that may have a speculative attempt.
 fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
     let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
-    let (job, speculation) = (grant.job, world.scheduler.speculation());
+    let job = grant.job;
+    let speculation = world.scheduler.speculation();
     if world.jobs[job].concurrency_room().is_some() {
         return Vec::new();
     }

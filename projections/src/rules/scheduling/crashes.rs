@@ -11,7 +11,8 @@ use forge_event::*;
 
 /// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
 pub fn reported(world: &mut World, e: &AgentJoined) {
-    let (agent, index) = (e.agent, world.batch.index);
+    let agent = e.agent;
+    let index = world.batch.index;
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
         let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.open(job).is_some();

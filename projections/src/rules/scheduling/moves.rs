@@ -15,9 +15,11 @@ const REMAINING_US_MIN: u64 = 1_000_000;
 
 /// Call it after everything else has been assigned, when an agent with room has nothing better to do.
 pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
-    let (mut from, mut budget) = (JobId(0), SEEN_MAX);
+    let mut from = JobId(0);
+    let mut budget = SEEN_MAX;
     while let Some(job) = d.world.scheduler.attempts().next_fetching_job(from).filter(|_| budget > 0) {
-        (from, budget) = (JobId(job.0 + 1), budget - 1);
+        from = JobId(job.0 + 1);
+        budget -= 1;
         // The agent would only get the next task in line.
         if d.world.jobs.open(job).is_none_or(|job| job.queued_count() > 0) {
             continue;
@@ -40,8 +42,11 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
 
 /// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
 fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<AgentId> {
-    let (scheduler, LeaseId { job: id, shard, .. }) = (&d.world.scheduler, lease);
-    let (job, work, grant) = (&d.world.jobs[id], scheduler.work(id)?, scheduler.leases().find(holder, lease)?);
+    let scheduler = &d.world.scheduler;
+    let LeaseId { job: id, shard, .. } = lease;
+    let job = &d.world.jobs[id];
+    let work = scheduler.work(id)?;
+    let grant = scheduler.leases().find(holder, lease)?;
     let retry = work.retry(shard);
     if work.is_paused
         || work.task_history(shard).move_count >= MOVES_MAX
@@ -52,7 +57,8 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     {
         return None;
     }
-    let (workers, demand) = (scheduler.workers(), work.demand(job, shard));
+    let workers = scheduler.workers();
+    let demand = work.demand(job, shard);
     let is_idle = |agent| {
         agent != holder
             && workers[agent].is_idle_for(&demand)
@@ -62,7 +68,8 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     let elapsed_us = d.world.at.since(grant.assigned_at).0.saturating_mul(1000);
     // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
     let download_us = scheduler.download_us(job, shard, holder);
-    let (remaining_us, overdue_us) = (download_us.abs_diff(elapsed_us), elapsed_us.saturating_sub(download_us));
+    let remaining_us = download_us.abs_diff(elapsed_us);
+    let overdue_us = elapsed_us.saturating_sub(download_us);
     // The holder may be installing software, which an agent that is new to the job would have to do as well.
     let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let needed_us =

@@ -43,12 +43,17 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     if d.world.jobs[e.job].tasks.is_some() {
         return tasks::attempts::requeue(d, e, agent, reported);
     }
-    let (id, reason, attempt, first) = (e.job, e.reason, e.attempt, e.shards.0[0].first);
-    let (attempts, resumed) = (counted_attempts(d.world, id, &e.shards, attempt), resumable(d.world, &e));
+    let id = e.job;
+    let reason = e.reason;
+    let attempt = e.attempt;
+    let first = e.shards.0[0].first;
+    let attempts = counted_attempts(d.world, id, &e.shards, attempt);
+    let resumed = resumable(d.world, &e);
     d.emit(e.clone());
     resumed.into_iter().for_each(|resumed| d.emit(resumed));
 
-    let (world, job) = (&*d.world, &d.world.jobs[id]);
+    let world = &*d.world;
+    let job = &d.world.jobs[id];
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&Diagnostic| {
         !is_excused(reason)
@@ -88,7 +93,8 @@ pub fn would_recur(adapter: &dyn Adapter, code: &str) -> bool {
 /// Returns how many of the attempts up to `last` count against shards: not speculative ones, excused ones or those before
 /// a recall.
 pub fn counted_attempts(world: &World, job: JobId, shards: &Runs, last: AttemptNumber) -> AttemptNumber {
-    let (first, work) = (shards.0[0].first, world.scheduler.work(job).expect("only shards of open jobs are requeued"));
+    let first = shards.0[0].first;
+    let work = world.scheduler.work(job).expect("only shards of open jobs are requeued");
     let excused = shards.iter().map(|shard| work.excused_count(shard)).min().unwrap_or(0);
     let speculative = world.scheduler.speculation().speculative_count(job, first);
     last.saturating_sub(world.verification.recalls().attempt_offset(job, first) + excused + speculative)
@@ -135,7 +141,8 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
 /// Returns whether agents of two providers have failed a shard, or no second provider is available. Otherwise one
 /// provider's agents could collude to fail other people's jobs.
 fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
-    let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
+    let failed = failed_by(world, job, shard);
+    let provider = |id: AgentId| world.agents[id].provider;
     let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
     failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, shard, first)
 }
@@ -150,7 +157,8 @@ pub(super) fn has_other_provider(world: &World, job: JobId, shard: ShardIndex, p
 /// One broken machine gets the same shard again and again while the others are busy, and must not fail everyone's jobs.
 /// Agents that are excluded from the job are known to be broken, so they do not count.
 pub fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
-    let (failed, demand) = (failed_by(world, job, shard), world.jobs[job].demand(shard));
+    let failed = failed_by(world, job, shard);
+    let demand = world.jobs[job].demand(shard);
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
             || candidates(world, job, shard).all(|id| failed.contains(&id)))

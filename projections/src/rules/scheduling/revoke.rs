@@ -18,7 +18,8 @@ type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason
 /// Revokes attempts at shards for which another agent's result was accepted in this batch.
 pub fn lost_races(d: &mut Decider<'_>) {
     while let Some(first) = d.world.batch.lost_races.front().copied() {
-        let (agent, LeaseId { job, attempt, .. }) = (first.agent, first.lease);
+        let agent = first.agent;
+        let LeaseId { job, attempt, .. } = first.lease;
         if d.world.jobs.open(job).is_none() {
             // All of the job's leases are about to be revoked anyway.
             d.world.batch.lost_races.pop_front();

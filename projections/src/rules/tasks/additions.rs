@@ -17,11 +17,12 @@ const ADDED_BYTES_MAX: usize = 16 << 20;
 
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) -> Admitted {
     const ACTION: &str = "add tasks";
-    let (job, reject) =
-        (open_job(world, by, e.job, ACTION)?, |reason: &str| Rejection::invalid_transition(ACTION, reason));
+    let job = open_job(world, by, e.job, ACTION)?;
+    let reject = |reason: &str| Rejection::invalid_transition(ACTION, reason);
     job.require_room_for_tasks()?;
     // A task's agent can read all that its job holds.
-    let (blobs, project) = (world.tenants.blobs(), job.project());
+    let blobs = world.tenants.blobs();
+    let project = job.project();
     let is_private = |digest| blobs.get(project, &digest).is_some_and(|blob| blob.is_private);
     let is_shared = job.stages.iter().any(|stage| stage.submitter != by.and_then(|by| by.key));
     let held = || blobs.held_by(project, e.job).into_iter().map(|(digest, _)| digest);
@@ -62,8 +63,8 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
 }
 
 fn stage(job: &Job, e: &TasksAdded, planned: EventIndex, adapters: &dyn Adapters) -> Stage {
-    let (adapter, first) =
-        (job.adapter(adapters).tasks().expect("only jobs with tasks are open"), job.shard_count as ShardIndex);
+    let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
+    let first = job.shard_count as ShardIndex;
     Stage {
         shards: Run { first, last: first + e.count - 1 },
         plan_body: adapter.renumber(&e.plan_body, first).into(),

@@ -36,7 +36,8 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         exclude(d, id, agent);
     }
 
-    let (world, job) = (&*d.world, &d.world.jobs[id]);
+    let world = &*d.world;
+    let job = &d.world.jobs[id];
     let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
     let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), &reported.code));
     let limit = own_limit.unwrap_or(ATTEMPTS_MAX).min(if is_permanent { PERMANENT_ATTEMPTS } else { u16::MAX });
@@ -67,7 +68,8 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 ///
 /// They are the first by number. The first to finish could be a few bad rows among long tasks that are running well.
 fn cannot_start(world: &World, id: JobId) -> bool {
-    let (job, work) = (&world.jobs[id], world.scheduler.work(id).expect("only tasks of open jobs are abandoned"));
+    let job = &world.jobs[id];
+    let work = world.scheduler.work(id).expect("only tasks of open jobs are abandoned");
     job.tasks.is_some_and(|tasks| tasks.max_failures.is_none())
         && job.task_times.is_empty()
         && job.succeeded_task_count == 0
@@ -79,7 +81,8 @@ fn cannot_start(world: &World, id: JobId) -> bool {
 
 /// Excludes an agent that is failing a job. If all others are failing it too, the job is at fault and none is excluded.
 fn exclude(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
-    let (world, tasks) = (&*d.world, d.world.scheduler.tasks());
+    let world = &*d.world;
+    let tasks = d.world.scheduler.tasks();
     let demand = world.jobs[job].current_stage().1.demand.clone();
     if demand.excludes(agent) {
         return;

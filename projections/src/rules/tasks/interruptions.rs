@@ -30,7 +30,8 @@ pub fn record(
     if world.jobs[end.job].tasks.is_none() {
         return;
     }
-    let (now, agent) = (world.now(), end.agent);
+    let now = world.now();
+    let agent = end.agent;
     for lease in end.leases() {
         let record = keep(
             world,
@@ -100,7 +101,8 @@ fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex
             outcome_of(world, e.job, &e.result[..].into(), adapters)
         && let uploaded_bytes @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
     {
-        let (history, checkpoint) = (work.task_history(e.shard), Some(SavedState { digest, uploaded_bytes }));
+        let history = work.task_history(e.shard);
+        let checkpoint = Some(SavedState { digest, uploaded_bytes });
         let used_time = DurationMs(history.used_time.0.saturating_add(duration.0));
         super::rows::drop_checkpoint(world, e.job, history.checkpoint.filter(|old| old.digest != digest));
         world.scheduler.set_task_history(e.job, e.shard, TaskHistory { checkpoint, used_time, ..history });
@@ -138,7 +140,8 @@ fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     else {
         return false;
     };
-    let (workers, demand) = (world.scheduler.workers(), work.demand(&world.jobs[lease.job], lease.shard));
+    let workers = world.scheduler.workers();
+    let demand = work.demand(&world.jobs[lease.job], lease.shard);
     attempt.record.reason == RequeueReason::Revoked
         && work.retry(lease.shard).is_some_and(|retry| {
             retry.pending && retry.attempt == lease.attempt && retry.lost.contains(&(agent, lease.attempt))

@@ -9,7 +9,8 @@ use forge_event::*;
 impl World {
     /// Returns whether a report says anything new about a live attempt. That happens at most four times for each.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
-        let (lease, attempts) = (status.lease, self.scheduler.attempts());
+        let lease = status.lease;
+        let attempts = self.scheduler.attempts();
         let Some(work) = self.scheduler.work(lease.job).filter(|_| self.jobs[lease.job].metering.is_some()) else {
             return false;
         };
@@ -31,13 +32,15 @@ pub fn admit(world: &World, e: &AttemptsObserved) -> Admitted {
 }
 
 pub fn observed(world: &mut World, e: &AttemptsObserved) {
-    let (now, agent) = (world.now(), e.agent);
+    let now = world.now();
+    let agent = e.agent;
     for status in &e.attempts {
         let Some(grant) = world.scheduler.leases().find(agent, status.lease).filter(|_| world.is_news(agent, status))
         else {
             continue;
         };
-        let (LeaseId { job: id, shard, .. }, attempts) = (status.lease, world.scheduler.attempts());
+        let LeaseId { job: id, shard, .. } = status.lease;
+        let attempts = world.scheduler.attempts();
         let seen = Observed {
             agent,
             phase: status.phase.max(attempts.phase(status.lease)),

@@ -53,7 +53,8 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     ensure(is_valid && job.reused.tasks.0.len() <= TasksReused::RUNS_MAX, || {
         Rejection::internal("reused tasks must ascend, in a bounded number of runs")
     })?;
-    let (project, used) = (&world.tenants[job.project()], world.tenants.blobs().usage(job.project()));
+    let project = &world.tenants[job.project()];
+    let used = world.tenants.blobs().usage(job.project());
     let bytes = e.blobs.iter().map(|(_, bytes)| *bytes).fold(used.bytes, u64::saturating_add);
     let fits = bytes <= project.blob_bytes_max() && used.count + e.blobs.len() as u64 <= project.blob_count_max();
     ensure(fits || e.blobs.is_empty(), || Rejection::QuotaExceeded {
@@ -65,7 +66,9 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
 }
 
 pub fn apply_part(world: &mut World, e: &TasksReused) {
-    let (job, project, now) = (e.job, world.jobs[e.job].project(), world.now());
+    let job = e.job;
+    let project = world.jobs[e.job].project();
+    let now = world.now();
     for &(digest, bytes) in &e.blobs {
         world.tenants.blobs_mut().record_of_task(project, job, bytes);
         world.batch.retired_changes.push(RetiredChange::AddBlob(TaskBlob { digest, bytes, job, recorded: now.index }));

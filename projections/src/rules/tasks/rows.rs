@@ -30,8 +30,10 @@ pub struct Finished {
 impl Finished {
     /// Returns `None` if the job has no tasks. Call it while the results are undecided and their leases are live.
     pub fn read(world: &World, e: &ResultAccepted, adapters: &dyn Adapters) -> Option<Finished> {
-        let (policy, adapter) = (world.jobs[e.job].tasks?, world.jobs[e.job].adapter(adapters).tasks()?);
-        let (work, (_, position)) = (world.scheduler.work(e.job)?, world.batch.undecided.front()?);
+        let policy = world.jobs[e.job].tasks?;
+        let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
+        let work = world.scheduler.work(e.job)?;
+        let (_, position) = world.batch.undecided.front()?;
         let mut finished = Finished { policy, outcomes: Vec::new(), checkpoints: BTreeMap::new() };
         for UnsignedResult { lease, inline, .. } in
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)
@@ -130,12 +132,14 @@ fn run_again(
     reason: RequeueReason,
     history: TaskHistory,
 ) {
-    let (now, LeaseId { job, shard, attempt }) = (world.now(), first);
+    let now = world.now();
+    let LeaseId { job, shard, attempt } = first;
     let previous = world.scheduler.work(job).and_then(|work| work.task_history(shard).checkpoint);
     drop_checkpoint(world, job, previous.filter(|old| history.checkpoint.is_some_and(|new| new.digest != old.digest)));
     for shard in shard..shard + outcome.count {
         world.scheduler.add_rerun(job, shard, Rerun { agent, attempt, reason, accepted: now.index }, history);
-        let (lease, result) = (LeaseId { shard, ..first }, Some(outcome.result.clone()));
+        let lease = LeaseId { shard, ..first };
+        let result = Some(outcome.result.clone());
         interruptions::keep(
             world,
             EndedAttempt { lease, agent, recorded: now.index, ended_at: now.at, reason, reported: None, result },
@@ -159,7 +163,8 @@ pub(super) fn finish(
     has_succeeded: bool,
     outcome: RowOutcome,
 ) {
-    let (now, LeaseId { job, shard: task, attempt }) = (world.now(), lease);
+    let now = world.now();
+    let LeaseId { job, shard: task, attempt } = lease;
     let batch = Run { first: task, last: task + count - 1 };
     let checkpoint = world.scheduler.forget_tasks(job, batch);
     drop_checkpoint(world, job, checkpoint);
@@ -185,7 +190,8 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         let job = &d.world.jobs[id];
-        let (failed, total) = (job.failed_task_count, job.shard_count);
+        let failed = job.failed_task_count;
+        let total = job.shard_count;
         if failed > 0 {
             fail(d, id, Failure::Tasks { failed, unfinished: total - job.folded_count, total });
         } else {

@@ -57,7 +57,9 @@ enum Checker {
 /// Assigns waiting spot checks, and abandons those that no agent can carry out.
 pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let ready = d.world.verification.spot_checks().ready(d.world.at, CHECKS_SEEN_MAX, Random(d.world.batch.seed()));
-    let (mut busy_jobs, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), Pending::default());
+    let mut busy_jobs = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut pending = Pending::default();
     let mut searches_left = FULL_SEARCHES_MAX;
     for &(job, shard) in ready.iter().filter(|check| seen.insert(**check)) {
         if !d.may_assign() {
@@ -171,7 +173,9 @@ impl<'w> Eligibility<'w> {
 /// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
 /// `eligibility` is left as it was in the last search.
 fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, search_all: bool, pending: &Pending) -> Checker {
-    let (world, check, job) = (eligibility.world, eligibility.check, eligibility.check.result.lease.job);
+    let world = eligibility.world;
+    let check = eligibility.check;
+    let job = eligibility.check.result.lease.job;
     if !check.is_required {
         return find(eligibility, search_all, pending, &d.withheld);
     }
@@ -196,7 +200,8 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, search_all: bool, 
 /// Providers that have not computed the shard yet are preferred.
 fn find(eligibility: &Eligibility<'_>, search_all: bool, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
     let Eligibility { world, check, demand, .. } = eligibility;
-    let (workers, job) = (world.scheduler.workers(), check.result.lease.job);
+    let workers = world.scheduler.workers();
+    let job = check.result.lease.job;
     let providers: Vec<ProviderId> = check.results().map(|result| world.agents[result.agent].provider).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
     let is_eligible = |id: &AgentId| eligibility.allows(*id);

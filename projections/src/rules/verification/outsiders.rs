@@ -68,7 +68,8 @@ pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w 
 /// Returns the sets of builds that a job may be pinned to: those on which a dispute could be settled, or else those on
 /// which a result could be confirmed, or else that of the oldest provider, so that a newcomer cannot take over.
 pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> Vec<Vec<&'d String>> {
-    let (world, job) = (&*d.world, &d.world.jobs[id]);
+    let world = &*d.world;
+    let job = &d.world.jobs[id];
     let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
     for (agent, until) in available(world, id, demand) {
         let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
@@ -95,7 +96,8 @@ pub fn confirmable_capacity(
     reporter: AgentId,
     resource: impl Fn(Resources) -> u64,
 ) -> u64 {
-    let (mut of_anchors, mut by_provider) = (0, BTreeMap::new());
+    let mut of_anchors = 0;
+    let mut by_provider = BTreeMap::new();
     for (agent, _) in available(world, id, &demand_of_check(world, id, shard)) {
         let capacity = resource(world.scheduler.workers()[agent].capacity);
         let most = by_provider.entry(world.agents[agent].provider).or_default();

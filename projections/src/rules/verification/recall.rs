@@ -133,7 +133,8 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
             && let Some(recall) =
                 d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
         {
-            let (shards, attempt) = (Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect()), recall.attempt);
+            let shards = Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect());
+            let attempt = recall.attempt;
             d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
             if attempt >= LAST_ATTEMPT {
                 fail(d, job, Failure::TooManyRecalls);
@@ -188,7 +189,8 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
     world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
     world.verification.recalls_mut().clear_doubts(e.job);
     if let Some(changed) = e.changed {
-        let (project, stages) = (world.jobs[e.job].project(), world.jobs[e.job].valid_stages());
+        let project = world.jobs[e.job].project();
+        let stages = world.jobs[e.job].valid_stages();
         let later: Vec<(u16, Run)> =
             stages.filter(|(number, _)| *number > changed).map(|(number, stage)| (number, stage.shards)).collect();
         for (number, shards) in later {

@@ -89,13 +89,15 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
                 merged.estimate().is_none()
             });
         };
-        let (difference, variance) = (value - expected.value, error * error + expected.error * expected.error);
+        let difference = value - expected.value;
+        let variance = error * error + expected.error * expected.error;
         difference * difference > IMPLAUSIBLE_ERRORS * IMPLAUSIBLE_ERRORS * variance
     };
     let mut previous = None;
     let found = results.iter().find(|(result, bytes)| {
         // Shards of a stochastic job never have the same result.
-        let (is_repeat, shard) = (previous.replace(result.digest) == Some(result.digest), result.lease.shard);
+        let is_repeat = previous.replace(result.digest) == Some(result.digest);
+        let shard = result.lease.shard;
         let is_comparable =
             shard >= stage.shards.first && world.aggregation.partial_shards().cells_done(id, shard) == 0;
         is_comparable && (is_repeat || is_far(shard, bytes))

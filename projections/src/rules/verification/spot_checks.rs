@@ -16,8 +16,10 @@ pub(super) const RECHECKS_MAX: usize = 2048;
 /// Opens a spot check for each result that was chosen in this batch.
 pub fn open_chosen(d: &mut Decider<'_>) {
     while let Some(first) = d.world.batch.chosen.front().map(|chosen| chosen.result) {
-        let (agent, LeaseId { job, shard, attempt }) = (first.agent, first.lease);
-        let (mut shards, mut last) = (Runs::one(shard), shard);
+        let agent = first.agent;
+        let LeaseId { job, shard, attempt } = first.lease;
+        let mut shards = Runs::one(shard);
+        let mut last = shard;
         for Candidate { result: next, .. } in d.world.batch.chosen.iter().skip(1) {
             if (next.agent, next.lease.job, next.lease.attempt) != (agent, job, attempt) || next.lease.shard <= last {
                 break;
@@ -33,8 +35,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let has_other_work = world.scheduler.work(e.job).is_some_and(|work| !work.unassigned.is_empty());
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
     let ready_at = if can_wait { Timestamp((world.at.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { world.at };
-    let (mut random, anchor_percent) =
-        (world.batch.random(), world.verification.setting(VerificationSetting::AnchorPercent));
+    let mut random = world.batch.random();
+    let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {
         let Candidate { result, last_attempt, is_required } =
             world.batch.chosen.pop_front().expect("only chosen results are checked");
@@ -60,7 +62,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
 
 /// Records a signed answer to a spot check.
 pub fn answered(world: &mut World, answer: SignedResult) {
-    let (now, LeaseId { job, shard, .. }) = (world.now(), answer.lease);
+    let now = world.now();
+    let LeaseId { job, shard, .. } = answer.lease;
     world.batch.trust_cause = Some(now.index);
     let check = world.verification.spot_checks().get(job, shard);
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
@@ -100,7 +103,8 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
 /// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
 /// one provider could otherwise release each other's holdback.
 fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
-    let (witness, agent) = (&world.agents[witness], &world.agents[agent]);
+    let witness = &world.agents[witness];
+    let agent = &world.agents[agent];
     witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
 }
 

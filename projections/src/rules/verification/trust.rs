@@ -114,7 +114,8 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
 ///
 /// Tasks never count, because a client could make them fail on purpose.
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
-    let (agent, ShardRequeued { job, shards, reason, .. }) = (&world.agents[ended.agent], &ended.requeue);
+    let agent = &world.agents[ended.agent];
+    let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
     // A quarantined anchor could no longer settle disputes.
     let is_exempt =
         !world.jobs[*job].is_verifiable || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
@@ -163,7 +164,8 @@ pub fn joined(world: &mut World, agent: AgentId) {
 }
 
 fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
-    let (agent, trust) = (&world.agents[id], world.verification.trust());
+    let agent = &world.agents[id];
+    let trust = world.verification.trust();
     trust.suspension(agent.provider).is_some() && !agent.anchor && trust[id].lease_limit() > 0
 }
 
@@ -206,7 +208,8 @@ pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
 /// Quarantines the other agents of the provider of one that was proven wrong, or suspends them after repeated strikes.
 pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u32) {
     let world = &*d.world;
-    let (provider, trust) = (world.agents[culprit].provider, world.verification.trust());
+    let provider = world.agents[culprit].provider;
+    let trust = world.verification.trust();
     let is_sibling = |other: &Agent| other.provider == provider && !other.anchor;
     let connected = || world.agents.connected().filter(|id| is_sibling(&world.agents[*id]));
     let confirmed_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();

@@ -167,7 +167,8 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     if let Some(anchor) = disputed().find(|result| d.world.agents.is_anchor(result.agent)) {
         return settle(d, check, anchor.digest, false);
     }
-    let (world, LeaseId { job, shard, .. }) = (&*d.world, check.result.lease);
+    let world = &*d.world;
+    let LeaseId { job, shard, .. } = check.result.lease;
     let needed = quorum(world, job).1.max(check.results().count() / 2 + 1);
     let has_majority =
         |result: &&SignedResult| check.results().filter(|other| other.digest == result.digest).count() >= needed;

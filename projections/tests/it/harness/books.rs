@@ -32,7 +32,8 @@ impl Books {
         }
         assert!(earned <= paid, "after {}, {project} has paid {paid} but providers have earned {earned}", event.name());
         if let Some(id) = event.job() {
-            let (job, price) = (&world.jobs[id], self.prices.entry(id).or_default());
+            let job = &world.jobs[id];
+            let price = self.prices.entry(id).or_default();
             *price = job.hold.map_or(0, |hold| hold.amount.0).max(*price);
             assert!(job.charged <= *price, "{id} was charged {}, but its price is {price}", job.charged);
         }

@@ -93,7 +93,8 @@ impl Hub {
     /// # Errors
     /// Returns the first rejection and leaves the state unchanged.
     pub fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex, Rejection> {
-        let (before, salt) = (self.leader.clone(), Digest::of(&self.batches.to_le_bytes()).0);
+        let before = self.leader.clone();
+        let salt = Digest::of(&self.batches.to_le_bytes()).0;
         let batch = match self.leader.derive_batch(self.now, salt, facts, &ADAPTERS) {
             Ok(batch) => batch,
             Err(rejection) => {
@@ -301,7 +302,8 @@ impl Hub {
                         self.accumulator(id, last).finish().expect("the fake accumulator always produces a document")
                     }
                 };
-                let (digest, bytes) = (Digest::of(&document), document.len() as u64);
+                let digest = Digest::of(&document);
+                let bytes = document.len() as u64;
                 JobReduced { job: id, version, try_number, digest, bytes, document: Some(document), summary: None }
                     .into()
             }
@@ -368,7 +370,9 @@ impl Hub {
         let LeaseId { job, shard, attempt } = lease;
         let checks =
             self.leader.checkpoint_part(lease, cells, &ADAPTERS).map(|part| part.check(&inline)).unwrap_or_default();
-        let (digest, epoch, signature) = (Digest::of(&inline), self.epoch(agent), [[0; 32]; 2]);
+        let digest = Digest::of(&inline);
+        let epoch = self.epoch(agent);
+        let signature = [[0; 32]; 2];
         CheckpointReceived { job, agent, epoch, attempt, shard, cells, digest, inline, checks, signature }.into()
     }
 

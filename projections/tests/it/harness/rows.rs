@@ -42,7 +42,8 @@ impl Rows {
         }
         for (id, job) in world.jobs.iter().filter(|(_, job)| job.tasks.is_some() && job.shard_count > 0) {
             let count = |has_succeeded| self.of(id).filter(|row| row.has_succeeded == has_succeeded).count() as u64;
-            let (succeeded, failed) = (count(true), count(false));
+            let succeeded = count(true);
+            let failed = count(false);
             assert_eq!(
                 (job.succeeded_task_count, job.failed_task_count + job.cancelled_task_count),
                 (succeeded, failed),

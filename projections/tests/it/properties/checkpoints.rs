@@ -85,7 +85,9 @@ fn shard_of_lost_agent_resumes_from_its_checkpoint() {
 fn checkpoint_of_failed_attempt_is_discarded() {
     let (mut hub, job, [first, _]) = resumable();
     checkpoint(&mut hub, first, 10).unwrap();
-    let (epoch, code, shards) = (hub.epoch(first), "crashed".into(), Runs::one(0));
+    let epoch = hub.epoch(first);
+    let code = "crashed".into();
+    let shards = Runs::one(0);
     hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0);
     assert_eq!(hub.leader.aggregation.partial_shards().get(job, 0), None);

@@ -27,7 +27,9 @@ fn batches(hub: &Hub) -> impl Iterator<Item = (EventBatch, &[u8])> {
 
 /// Checks that after every batch, each job is either in the state, or in the projection of retired jobs, or deleted.
 pub fn check_every_job_is_in_one_place(hub: &Hub) {
-    let (mut world, mut projection, mut is_deleted) = (World::default(), BTreeSet::new(), BTreeMap::new());
+    let mut world = World::default();
+    let mut projection = BTreeSet::new();
+    let mut is_deleted = BTreeMap::new();
     for (batch, frame) in batches(hub) {
         for (index, event) in batch.events() {
             match event {

@@ -16,7 +16,8 @@ const EXTRA_HUBS_MAX: usize = 16;
 fn ledger_balances_after_any_operation() {
     let count = if forge_test_support::is_full() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
     let mut random = TestRunner::deterministic();
-    let (mut batches, mut voids) = (0, 0);
+    let mut batches = 0;
+    let mut voids = 0;
     for hub in 0..count / OPERATIONS_PER_HUB + EXTRA_HUBS_MAX {
         if hub >= count / OPERATIONS_PER_HUB && voids > 0 {
             break;

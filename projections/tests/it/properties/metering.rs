@@ -40,13 +40,16 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
     let allowed = consent(&hub, project, hub.leader.agents[agent].provider, true);
     let joined = hub.joined(agent, NodeId(1), 2, Capabilities { commands: all_projects(), ..Hub::capabilities() });
     hub.batch(vec![allowed, joined]).unwrap();
-    let (adapter_version, spec) = (fake::TASKS.version, fake::task_spec(TASKS, |_| None));
+    let adapter_version = fake::TASKS.version;
+    let spec = fake::task_spec(TASKS, |_| None);
     let submitted = hub.api_fact(JobSubmitted { adapter_version, spec, ..Hub::submission(project, TASKS) });
     let job = JobId::from_event(hub.batch(vec![submitted]).unwrap());
     hub.run_effect(job).unwrap();
 
     let ms = |task: ShardIndex| 1 + task % 7;
-    let (mut batches, mut accruals, mut adjustments) = (0, 0, 0);
+    let mut batches = 0;
+    let mut accruals = 0;
+    let mut adjustments = 0;
     while let leases @ [_, ..] = &hub.leases(agent)[..] {
         hub.now = hub.now.after(DurationMs(leases.iter().map(|lease| u64::from(ms(lease.shard))).sum()));
         let results = (hub.position(agent) + 1..).zip(leases).map(|(position, lease)| {

@@ -170,7 +170,8 @@ impl Driver {
                 lease.map(|lease| self.hub.checkpoint(agent, lease, cells, bytes)).into_iter().collect()
             }
             Action::TrustLevel { agent, to } => {
-                let (agent, to) = (pick(&self.agents, agent).unwrap(), pick(&TrustLevel::ALL, to).unwrap());
+                let agent = pick(&self.agents, agent).unwrap();
+                let to = pick(&TrustLevel::ALL, to).unwrap();
                 vec![self.hub.api_fact(TrustLevelRequested { agent, to, reason: "test".into() })]
             }
             Action::Cancel(job) => {
@@ -179,7 +180,8 @@ impl Driver {
             }
             Action::Delete(job) => pick(&self.jobs, job).map(|job| deletion::of(&self.hub, job)).unwrap_or_default(),
             Action::Consent(n) => {
-                let (project, provider) = (pick(&self.projects, n).unwrap(), pick(&self.providers, n / 2).unwrap());
+                let project = pick(&self.projects, n).unwrap();
+                let provider = pick(&self.providers, n / 2).unwrap();
                 vec![metering::consent(&self.hub, project, provider, n % 3 == 0)]
             }
             Action::RetryFailed(job) => {
@@ -207,7 +209,8 @@ impl Driver {
             Action::NodeLost => vec![NodeLost { node: NodeId(1), term: self.term }.into()],
             Action::Leader(extend_ms) => {
                 self.term += 1;
-                let (node, extend_ms) = (NodeId(1), u64::from(extend_ms));
+                let node = NodeId(1);
+                let extend_ms = u64::from(extend_ms);
                 vec![LeaderStarted { node, term: self.term, wall: self.hub.now, extend_ms }.into()]
             }
             Action::Price(num) => {
@@ -226,7 +229,8 @@ impl Driver {
             }
             Action::Payout { provider, part } => {
                 let provider = pick(&self.providers, provider).unwrap();
-                let (world, hub) = (&self.hub.leader, &self.hub);
+                let world = &self.hub.leader;
+                let hub = &self.hub;
                 let open = world.ledger.pending_payout(provider);
                 let fact = match open.map(|(id, open)| (id, open.amount)) {
                     None => {

@@ -127,7 +127,8 @@ fn client_with_its_own_agents_earns_no_more_than_it_pays() {
 #[test]
 fn two_agents_split_one_payment_if_the_budget_falls_short() {
     let mut f = Fixture::unverified();
-    let (first, checker) = (f.agent(), f.agent());
+    let first = f.agent();
+    let checker = f.agent();
     let job = f.start_checked_job(first, RIGHT, &[checker]);
     f.finish(job, &[checker]);
     assert_eq!((f.held(first), f.held(checker)), (500_000, 500_000));
@@ -145,7 +146,8 @@ fn only_the_projects_own_payments_fund_its_spot_checks() {
             f.project = f.hub.project(1, None);
             f.hub.issue(f.project, 1_000_000);
         }
-        let (first, checker) = (f.agent(), f.agent());
+        let first = f.agent();
+        let checker = f.agent();
         let job = f.start_checked_job(first, RIGHT, &[checker]);
         f.finish(job, &[checker]);
         assert_eq!((f.held(first), f.held(checker)), (pay, pay));
@@ -155,7 +157,9 @@ fn only_the_projects_own_payments_fund_its_spot_checks() {
 #[test]
 fn unsigned_spot_check_does_not_make_an_agent_share_twice() {
     let mut f = Fixture::new();
-    let (first, silent, checker) = (f.agent(), f.agent(), f.agent());
+    let first = f.agent();
+    let silent = f.agent();
+    let checker = f.agent();
     let job = f.start_checked_job(first, RIGHT, &[silent]);
     f.join(checker);
     f.deliver(silent, RIGHT);
@@ -195,7 +199,8 @@ fn forfeited_earnings_pay_the_agents_that_redo_the_work() {
 #[test]
 fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
     let mut f = Fixture::new();
-    let (dishonest_agent, witness) = (f.agent(), f.agent());
+    let dishonest_agent = f.agent();
+    let witness = f.agent();
     let checked = f.start_checked_job(dishonest_agent, RIGHT, &[witness]);
     f.finish(checked, &[witness]);
     f.leave(witness);

@@ -73,7 +73,9 @@ fn failed_shard_still_counts_against_the_quota() {
     hub.run_effect(job).unwrap();
     let joined = hub.joined(agent, NodeId(1), 8, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
-    let (epoch, code, shards) = (hub.epoch(agent), "crashed".into(), Runs::span(0, 1));
+    let epoch = hub.epoch(agent);
+    let code = "crashed".into();
+    let shards = Runs::span(0, 1);
     hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert!(hub.leases(agent).is_empty(), "no other shard should start while both are backing off");
     hub.advance(10_000, |_| {});
@@ -132,7 +134,8 @@ fn uploads_are_limited_by_the_shard_and_end_with_the_lease() {
 #[test]
 fn uploads_of_an_attempt_are_forgotten_when_it_ends() {
     let (mut hub, project, job, agent) = with_running_job(2);
-    let (digest, uploader) = (Digest::of(b"pack"), Some((agent, LeaseId { job, shard: 0, attempt: 1 })));
+    let digest = Digest::of(b"pack");
+    let uploader = Some((agent, LeaseId { job, shard: 0, attempt: 1 }));
     let blob = BlobRecorded { project, digest, bytes: 1, job: Some(job), uploader, ..Default::default() };
     hub.batch(vec![blob.into()]).unwrap();
     assert!(hub.leader.tenants.blobs().has_uploads(job));

@@ -82,7 +82,8 @@ impl Fixture {
             return;
         }
         let known = self.hub.leader.agents.get(agent).unwrap();
-        let (is_live, position) = (known.session.is_some(), self.hub.position(agent));
+        let is_live = known.session.is_some();
+        let position = self.hub.position(agent);
         let leases = self.hub.leases(agent);
         let fact = match self.random(12) {
             _ if !is_live => self.hub.joined(agent, NodeId(1), 3, Hub::capabilities()),
@@ -101,7 +102,8 @@ impl Fixture {
                 let LeaseId { job, shard, attempt } = leases[picked];
                 let shards = Runs::one(shard);
                 if (STAGE_SHARDS..self.impossible_below).contains(&shard.into()) && shard % 3 > 0 {
-                    let (epoch, code) = (self.hub.epoch(agent), "bad-input".into());
+                    let epoch = self.hub.epoch(agent);
+                    let code = "bad-input".into();
                     ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into()
                 } else {
                     self.hub.received(agent, job, attempt, shards, self.result(agent, shard))
@@ -162,7 +164,8 @@ proptest! {
     #[test]
     fn recalling_a_dishonest_agent_yields_the_honest_result(seed in any::<u64>(), steps in 0..160u32, recall_steps in [0..200usize, 0..200]) {
         let mut fixture = Fixture::new(seed);
-        let (dishonest, job) = (fixture.agents[0], fixture.job);
+        let dishonest = fixture.agents[0];
+        let job = fixture.job;
         for _ in 0..steps {
             fixture.step(|_| false);
             // Leave the reduce effect running, so that the job cannot finish before the recall.
@@ -179,7 +182,8 @@ proptest! {
         let before = fixture.hub.leader.jobs.get(job).unwrap();
         let was_folded = before.folded_count;
         let outcome = before.running.map(|running| fixture.hub.outcome(running.effect, running.try_number));
-        let (first_stage, planned) = ((before.stages.len() > 1).then(|| fixture.hub.accumulator(job, 0).encode()), before.shard_count);
+        let first_stage = (before.stages.len() > 1).then(|| fixture.hub.accumulator(job, 0).encode());
+        let planned = before.shard_count;
         fixture.hub.recall_results(dishonest, job);
         if steps % 2 == 0 && first_stage.is_some_and(|results| results != fixture.hub.accumulator(job, 0).encode()) {
             fixture.impossible_below = planned;
@@ -211,7 +215,8 @@ proptest! {
         let waived_max = ended.stages.iter().filter(|stage| stage.discarded).count() as u128 * 999_999;
         let expected = price.saturating_sub(waived_max)..=price;
         prop_assert!(expected.contains(&ended.charged), "{} was charged for shards worth {price}", ended.charged);
-        let (world, project) = (&fixture.hub.leader, ended.project());
+        let world = &fixture.hub.leader;
+        let project = ended.project();
         prop_assert_eq!((world.jobs.load(project), world.ledger.escrow(project)), Default::default());
     }
 
@@ -283,7 +288,8 @@ fn job_fails_before_the_attempt_number_overflows() {
     let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     // Jump to the attempt number that tens of thousands of recalls would have reached.
-    let (attempt, deadline) = (AttemptNumber::MAX, hub.now.after(DurationMs(1_000)));
+    let attempt = AttemptNumber::MAX;
+    let deadline = hub.now.after(DurationMs(1_000));
     let joined = hub.joined(agent, NodeId(1), 1, Hub::capabilities()).event;
     let assigned = ShardAssigned {
         job,

@@ -25,7 +25,8 @@ fn history() -> Hub {
 }
 
 fn batches_of(hub: &Hub) -> Vec<EventBatch> {
-    let (mut batches, mut rest) = (Vec::new(), &hub.frames[..]);
+    let mut batches = Vec::new();
+    let mut rest = &hub.frames[..];
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
         batches.push(batch);
@@ -69,7 +70,9 @@ fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
         verify(&hub.archive(), &Upgraded, Options::default()).fault.expect("the missing adapter should be reported");
     assert_eq!(fault.code, FaultCode::UnsupportedFormat, "{fault:?}");
 
-    let (mut old, mut upgraded, mut errors) = (World::default(), World::default(), Vec::new());
+    let mut old = World::default();
+    let mut upgraded = World::default();
+    let mut errors = Vec::new();
     for batch in batches_of(&hub) {
         let frame = codec::encode_batch(&batch);
         old.fold(RecordedBatch::new(&batch, &frame), &ADAPTERS).unwrap();
@@ -82,7 +85,8 @@ fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
     assert!(matches!(errors[..], [Incompatible::Adapter { version: 1, .. }]), "{errors:?}");
 
     // A finished job needs no adapter, even for a result that arrives late.
-    let ((job, _), (agent, _)) = (old.jobs.iter().next().unwrap(), old.agents.iter().next().unwrap());
+    let (job, _) = old.jobs.iter().next().unwrap();
+    let (agent, _) = old.agents.iter().next().unwrap();
     let late = hub.received(agent, job, 1, Runs::one(0), fake::good(1));
     let batch = old.derive_batch(hub.now, [0; 32], vec![late], &Upgraded).unwrap();
     assert_eq!(batch.decisions.iter().map(Event::name).collect::<Vec<_>>(), ["result.rejected"]);
@@ -108,7 +112,9 @@ fn log_with_a_missing_decision_is_rejected() {
 
 /// Encodes `batches` as an archive with valid checksums and a valid hash chain.
 fn rebuild_archive(batches: Vec<EventBatch>) -> Vec<u8> {
-    let (mut head, mut frames, mut genesis) = (Head::default(), Vec::new(), None);
+    let mut head = Head::default();
+    let mut frames = Vec::new();
+    let mut genesis = None;
     for mut batch in batches {
         batch.expected = head;
         let frame = codec::encode_batch(&batch);

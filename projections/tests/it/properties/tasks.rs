@@ -16,7 +16,8 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
         "deterministic" => bit(4).then_some(1),
         _ => None,
     });
-    (job.adapter_version, job.verify) = (fake::TASKS.version, None);
+    job.adapter_version = fake::TASKS.version;
+    job.verify = None;
     job.requirements = Requirements { mem_bytes_min: 2 << 30, ..Requirements::default() };
 }
 
@@ -38,7 +39,8 @@ pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
 /// Starts a job of a million tasks, which are retried once, on `agent_count` agents.
 fn huge_job(agent_count: usize, slots: u32) -> (Hub, JobId, Vec<AgentId>) {
     let mut hub = Hub::new();
-    let (project, provider) = (hub.project(1, None), hub.provider());
+    let project = hub.project(1, None);
+    let provider = hub.provider();
     hub.issue(project, 1_000_000_000_000);
     hub.batch(vec![metering::consent(&hub, project, provider, true)]).unwrap();
     let agents: Vec<AgentId> = (0..agent_count).map(|_| hub.agent(provider)).collect();
@@ -70,14 +72,16 @@ fn state_does_not_grow_as_tasks_finish() {
         }
         postcard::to_allocvec(&hub.leader).expect("the state should serialize").len()
     };
-    let (early, late) = (size_after(200), size_after(1200));
+    let early = size_after(200);
+    let late = size_after(1200);
     assert!(late < early + 1000, "the state grew from {early} to {late} bytes over 1,000 tasks");
 }
 
 #[test]
 fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     let (mut hub, job, agents) = huge_job(1, 4096);
-    let (agent, epoch) = (agents[0], hub.epoch(agents[0]));
+    let agent = agents[0];
+    let epoch = hub.epoch(agents[0]);
     // No time passes, so the requeued tasks keep waiting.
     for _ in 0..4 {
         let shards = Runs::ascending(hub.leases(agent).iter().map(|lease| lease.shard));

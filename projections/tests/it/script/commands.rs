@@ -85,21 +85,25 @@ impl Runner {
                 self.hub.api_fact(ProjectChanged { project: self.projects[name], name: command.text("name"), weight })
             }
             [verb @ ("issue" | "revoke"), amount, "credits", _, project] => {
-                let (project, amount, reference) = (self.projects[project], credits(amount), String::new());
+                let project = self.projects[project];
+                let amount = credits(amount);
+                let reference = String::new();
                 match verb {
                     "issue" => self.hub.api_fact(CreditsIssued { project, amount, reference }),
                     _ => self.hub.api_fact(CreditsRevoked { project, amount, reference }),
                 }
             }
             [project, verb @ ("allows" | "disallows"), provider] => {
-                let (project, provider) = (self.projects[project], self.providers[provider]);
+                let project = self.projects[project];
+                let provider = self.providers[provider];
                 self.hub.api_fact(ProjectConsentSet { project, provider, is_allowed: verb == "allows" })
             }
             ["cancel", "tasks", what] => {
                 self.hub.api_fact(TasksCancelRequested { job: self.jobs[shards(what).0], tasks: shards(what).1 })
             }
             ["add", count, "tasks", "to", job] => {
-                let (job, count) = (self.jobs[job], count.parse().unwrap());
+                let job = self.jobs[job];
+                let count = count.parse().unwrap();
                 self.hub.api_fact(TasksAdded {
                     job,
                     spec: self.hub.leader.jobs[job].submitted.spec.clone(),
@@ -230,10 +234,8 @@ impl Runner {
                 fact
             }
             ["is", phase, what] => {
-                let (phase, ran) = (
-                    Phase::ALL.into_iter().find(|known| known.name() == phase).unwrap(),
-                    DurationMs(command.options.get("ran").map_or(0, |time| milliseconds(time))),
-                );
+                let phase = Phase::ALL.into_iter().find(|known| known.name() == phase).unwrap();
+                let ran = DurationMs(command.options.get("ran").map_or(0, |time| milliseconds(time)));
                 let attempts = self
                     .leases(what, attempt)
                     .into_iter()
@@ -242,8 +244,8 @@ impl Runner {
                 AttemptsObserved { agent, epoch, attempts }.into()
             }
             ["has", "link"] => {
-                let (latency_us, download_bytes_per_s) =
-                    (command.number("ms", 0) as u32 * 1000, command.number("mbits", 0) as u32 * 125_000);
+                let latency_us = command.number("ms", 0) as u32 * 1000;
+                let download_bytes_per_s = command.number("mbits", 0) as u32 * 125_000;
                 let link = AgentLink { latency_us, download_bytes_per_s, ..AgentLink::default() };
                 AgentsObserved { node: NodeId(1), agents: vec![Observation { agent, link, load_permille: 0 }] }.into()
             }
@@ -293,7 +295,8 @@ impl Runner {
         if let Event::AgentJoined(e) = &mut fact.event {
             let leases =
                 |name| command.options.get(name).map(|text| self.leases(text, command.number("attempt", 1) as u16));
-            (e.crashed, e.held) = (leases("crashed").unwrap_or_default(), leases("held").unwrap_or_default());
+            e.crashed = leases("crashed").unwrap_or_default();
+            e.held = leases("held").unwrap_or_default();
         }
         fact
     }
@@ -314,8 +317,8 @@ impl Runner {
         }
         if let Some(input) = command.text("input").or(command.text("manifest")).map(|name| Digest::of(name.as_bytes()))
         {
-            (job.spec, job.inputs) =
-                (format!("{{\"shards\":{shards},\"input\":\"{input}\"}}").into_bytes(), vec![input]);
+            job.spec = format!("{{\"shards\":{shards},\"input\":\"{input}\"}}").into_bytes();
+            job.inputs = vec![input];
         }
         if command.text("manifest").is_some() {
             job.adapter_version = fake::LISTING.version;
@@ -326,7 +329,9 @@ impl Runner {
         if command.has("critical") {
             job.verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
         }
-        let (folder, accepts_failure, is_met) = (command.text("folder"), command.has("any"), command.has("succeeded"));
+        let folder = command.text("folder");
+        let accepts_failure = command.has("any");
+        let is_met = command.has("succeeded");
         let dependency = |name: &String| Dependency {
             job: self.jobs[name],
             folder: folder.clone(),
@@ -343,7 +348,8 @@ impl Runner {
         }
         if command.has("tasks") {
             let option = |name: &str| command.options.contains_key(name).then(|| command.number(name, 0));
-            (job.adapter_version, job.spec) = (fake::TASKS.version, fake::task_spec(shards, option));
+            job.adapter_version = fake::TASKS.version;
+            job.spec = fake::task_spec(shards, option);
         }
         if let Some(earlier) = command.options.get("reuses").map(|name| self.jobs[*name]) {
             let as_of = EventIndex(command.number("as_of", self.hub.leader.head.events));

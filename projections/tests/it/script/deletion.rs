@@ -9,7 +9,8 @@ impl Runner {
         let world = &self.hub.leader;
         let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
         let blob = |name: &str| {
-            let (digest, is_reused) = (Digest::of(name.as_bytes()), command.has("reused"));
+            let digest = Digest::of(name.as_bytes());
+            let is_reused = command.has("reused");
             BlobRecorded {
                 project,
                 digest,
@@ -22,7 +23,8 @@ impl Runner {
         let event: Event = match command.words[..] {
             ["upload", name, ..] => BlobRecorded { name: Some(name.into()), ..blob(name) }.into(),
             [job, verb @ ("writes" | "outputs"), name] => {
-                let (job, output) = (self.jobs[job], (verb == "outputs").then(|| name.into()));
+                let job = self.jobs[job];
+                let output = (verb == "outputs").then(|| name.into());
                 let project = world.jobs[job].project();
                 return Some(BlobRecorded { project, job: Some(job), name: output, ..blob(name) }.into());
             }
@@ -66,7 +68,8 @@ impl Runner {
             let blob = blobs.get(project, &digest).expect("a listed blob should exist");
             let jobs = blobs.holders(project, &digest).map(|job| self.name_of(&job.to_string()));
             let holders: Vec<String> = blob.is_uploaded.then(|| "an upload".into()).into_iter().chain(jobs).collect();
-            let (name, hidden) = (blob.name.as_deref(), if blob.is_visible() { "" } else { " (hidden)" });
+            let name = blob.name.as_deref();
+            let hidden = if blob.is_visible() { "" } else { " (hidden)" };
             format!("{}{hidden} is held by {}\n", name.unwrap_or("an unnamed blob"), holders.join(", "))
         });
         let usage = blobs.usage(project);

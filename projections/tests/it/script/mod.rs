@@ -30,7 +30,8 @@ struct Command<'a> {
 
 impl<'a> Command<'a> {
     fn parse(text: &'a str) -> Command<'a> {
-        let (mut words, mut options) = (Vec::new(), BTreeMap::new());
+        let mut words = Vec::new();
+        let mut options = BTreeMap::new();
         for word in text.split_whitespace() {
             match word.split_once('=') {
                 Some((name, value)) => drop(options.insert(name, value)),

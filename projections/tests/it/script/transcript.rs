@@ -60,7 +60,8 @@ impl Runner {
         };
         let job = self.name_of(e.subject.as_deref().unwrap_or_default());
         let shards = || format!("{job}/{}", runs(&data["shards"]));
-        let (agent, attempt) = (self.name_of(&text("agent")), text("attempt"));
+        let agent = self.name_of(&text("agent"));
+        let attempt = text("attempt");
         let what = match e.name {
             "job.admitted" => format!("{job} for at most {} credits", text("reserved")),
             "job.succeeded" => format!("{job} with {}", pluralize(&data["verification"]["structural"], "shard")),
@@ -84,7 +85,8 @@ impl Runner {
             "credit.held" => format!("{} for {job}", text("amount")),
             "credit.released" | "credit.refunded" => format!("{} from {job}", text("amount")),
             "credit.accrued" => {
-                let (results, provider) = (pluralize(&data["count"], "result"), self.name_of(&text("provider")));
+                let results = pluralize(&data["count"], "result");
+                let provider = self.name_of(&text("provider"));
                 format!("{} for {results} of {job}, {} to provider {provider}", text("charge"), text("payout"))
             }
             "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
@@ -153,7 +155,8 @@ impl Runner {
             }
             ["agent", name] => {
                 let id = self.agents[name];
-                let (worker, chain) = (&world.scheduler.workers()[id], &world.aggregation.chains()[id]);
+                let worker = &world.scheduler.workers()[id];
+                let chain = &world.aggregation.chains()[id];
                 format!(
                     "{name} {:?}: session {}, {} of {} leases, {} of {} results signed",
                     world.agent_state(id),
@@ -177,7 +180,9 @@ impl Runner {
             }
             ["rates"] => {
                 let rates = world.scheduler.timing_profiles().map(|(key, profile)| {
-                    let (kind, class, rate) = (&key.kind, &key.cpu_class, profile.units_per_second());
+                    let kind = &key.kind;
+                    let class = &key.cpu_class;
+                    let rate = profile.units_per_second();
                     format!("{kind} on {class}: {rate} units/s after {} grants", profile.grants)
                 });
                 rates.collect::<Vec<_>>().join("\n")
@@ -186,7 +191,8 @@ impl Runner {
                 let id = self.projects[name];
                 let used = world.accumulator_bytes_by_project().remove(&id).unwrap_or(0);
                 let project = world.tenants.project(id).expect("the project should exist");
-                let (charged, max) = (world.jobs.load(id).accumulator_bytes, project.accumulator_bytes_max());
+                let charged = world.jobs.load(id).accumulator_bytes;
+                let max = project.accumulator_bytes_max();
                 format!("accumulators of {name} use {used} bytes; {charged} of {max} are reserved")
             }
             ["blobs", "of", name] => self.blobs_of(self.projects[name]),

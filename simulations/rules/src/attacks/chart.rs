@@ -12,7 +12,8 @@ const ROW: f64 = 24.0;
 const DECADES: (i32, i32) = (-6, -2);
 
 fn position(share: f64) -> f64 {
-    let (first, last) = (f64::from(DECADES.0), f64::from(DECADES.1));
+    let first = f64::from(DECADES.0);
+    let last = f64::from(DECADES.1);
     let at = (share.max(1e-9).log10().clamp(first, last) - first) / (last - first);
     LEFT + at * (WIDTH - LEFT - RIGHT)
 }
@@ -30,7 +31,8 @@ pub fn chart(rows: &[(&str, Row)]) -> String {
          <circle cx=\"152\" cy=\"46\" r=\"5\" class=\"twice\"/><text x=\"164\" y=\"50\">10% duplication</text>\n"
     );
     for decade in DECADES.0..=DECADES.1 {
-        let (x, end) = (position(10f64.powi(decade)), height - 30.0);
+        let x = position(10f64.powi(decade));
+        let end = height - 30.0;
         let label = format!("10<tspan dy=\"-4\" font-size=\"9\">{decade}</tspan>");
         let _ = writeln!(
             svg,

@@ -265,7 +265,8 @@ impl Simulation {
 
     /// Collects the responses that are due by now.
     fn responses(&mut self) -> Vec<Fact> {
-        let (mut facts, mut results) = (Vec::new(), Vec::new());
+        let mut facts = Vec::new();
+        let mut results = Vec::new();
         while let Some((at, agent)) = self.due.first().copied().filter(|(at, _)| *at <= self.now) {
             self.due.remove(&(at, agent));
             let worker = self.workers.get_mut(&agent).expect("workers are never dropped");
@@ -282,7 +283,8 @@ impl Simulation {
                 Response::Wrong(mark) => results.push((agent, assignment, mark)),
                 Response::Nothing => {}
                 Response::Failed => {
-                    let (shards, code) = (Runs::one(shard), "crashed".into());
+                    let shards = Runs::one(shard);
+                    let code = "crashed".into();
                     facts.push(ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into());
                 }
                 Response::Leaves => {
@@ -340,7 +342,9 @@ impl Simulation {
         match decision {
             Event::ShardAssigned(e) => {
                 let shard_count = self.hub.world.jobs.get(e.job).map_or(0, |job| job.shard_count);
-                let (job, attempt, is_check) = (e.job, e.attempt, !e.role.is_work());
+                let job = e.job;
+                let attempt = e.attempt;
+                let is_check = !e.role.is_work();
                 let assignments =
                     e.shards.iter().map(|shard| Assignment { job, attempt, shard, shard_count, is_check });
                 let worker = self.workers.get_mut(&e.agent).expect("workers are never dropped");

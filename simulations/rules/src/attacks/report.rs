@@ -22,7 +22,8 @@ impl Cell {
 
     /// Returns the upper 95% confidence limit of the mean wrong-result rate.
     pub fn wrong_share_max(&self) -> f64 {
-        let (count, mean) = (self.runs.len(), self.mean(Outcome::wrong_share));
+        let count = self.runs.len();
+        let mean = self.mean(Outcome::wrong_share);
         let shards: u64 = self.runs.iter().map(|run| run.shards).sum();
         let least = POISSON_ZERO / shards.max(1) as f64;
         let Some(t) = STUDENT_T.get(count.wrapping_sub(2)) else { return mean.max(least) };

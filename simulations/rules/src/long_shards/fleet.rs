@@ -130,12 +130,14 @@ impl Fleet {
         assert!(self.has_leader(), "only a leader accepts jobs");
         let spec = marked::timed_spec(shards.count, shards.seconds);
         let mut submitted = submission(marked::KIND, 1, spec, Some(self.verify));
-        (submitted.project, submitted.allow_wait) = (project.unwrap_or(PROJECT), true);
+        submitted.project = project.unwrap_or(PROJECT);
+        submitted.allow_wait = true;
         submitted.requirements.cpus = shards.needs.cores;
         submitted.requirements.mem_bytes_min = shards.needs.memory_bytes;
         self.hub.batch(self.now, Vec::new());
         let job = JobId::from_event(self.hub.request(submitted.into()));
-        let (started, succeeded) = (None, None);
+        let started = None;
+        let succeeded = None;
         let record = JobRecord { shards, submitted: self.now, started, succeeded, run_count: 0, result_count: 0 };
         self.jobs.insert(job, record);
         self.open.insert(job);
@@ -212,7 +214,9 @@ impl Fleet {
 
     fn start_leader(&mut self) {
         self.term += 1;
-        let (node, term, wall) = (NODE, self.term, self.now);
+        let node = NODE;
+        let term = self.term;
+        let wall = self.now;
         let extend_ms = self.hub.world.deadline_extension(self.now).0;
         let facts = vec![LeaderStarted { node, term, wall, extend_ms }.into(), NodeLost { node, term }.into()];
         assert_eq!(self.hub.batch(self.now, facts).1, 2, "the new leader's facts are admitted");
@@ -220,14 +224,18 @@ impl Fleet {
 
     /// Returns the facts that an agent's connection gives rise to now.
     fn messages(&mut self, id: AgentId) -> Vec<Fact> {
-        let (world, now) = (&self.hub.world, self.now);
+        let world = &self.hub.world;
+        let now = self.now;
         let agent = self.agents.get_mut(&id).expect("the agent exists");
-        let (epoch, (offline_since, offline_until)) = (agent.epoch, agent.offline);
+        let epoch = agent.epoch;
+        let (offline_since, offline_until) = agent.offline;
         if !agent.is_connected && offline_until <= now {
-            (agent.is_connected, agent.epoch) = (true, epoch + 1);
+            agent.is_connected = true;
+            agent.epoch = epoch + 1;
             let capabilities =
                 Capabilities { cpu_class: "avx2".into(), mem_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
-            let (epoch, slots) = (agent.epoch, MACHINE.cores);
+            let epoch = agent.epoch;
+            let slots = MACHINE.cores;
             return vec![
                 AgentJoined {
                     agent: id,
@@ -293,7 +301,8 @@ impl Fleet {
         for lease in leases.of(id).iter().flat_map(|grant| grant.leases()) {
             if !agent.unfinished.contains_key(&lease) && !agent.undelivered.contains(&lease) {
                 agent.unfinished.insert(lease, self.now);
-                let (kind, resources) = (marked::KIND.into(), self.jobs[&lease.job].shards.needs);
+                let kind = marked::KIND.into();
+                let resources = self.jobs[&lease.job].shards.needs;
                 let assign = Assign {
                     lease,
                     project: PROJECT,
@@ -313,7 +322,8 @@ impl Fleet {
 
     /// Finishes an agent's shards that are due, and starts those that fit.
     fn compute(&mut self, id: AgentId) {
-        let (now, agent) = (self.now, self.agents.get_mut(&id).expect("the agent exists"));
+        let now = self.now;
+        let agent = self.agents.get_mut(&id).expect("the agent exists");
         for (lease, _) in agent.running.extract_if(.., |_, done_at| *done_at <= now) {
             agent.queue.finish(lease);
             agent.unfinished.remove(&lease);
@@ -321,7 +331,8 @@ impl Fleet {
         }
         while let Some(Assign { lease, .. }) = agent.queue.start_next() {
             let job = self.jobs.get_mut(&lease.job).expect("the job was submitted");
-            (job.started, job.run_count) = (job.started.or(Some(now)), job.run_count + 1);
+            job.started = job.started.or(Some(now));
+            job.run_count += 1;
             self.queue_wait_max = self.queue_wait_max.max(now.since(agent.unfinished[&lease]));
             let percent = self.rng.between(100 - JITTER_PERCENT, 100 + JITTER_PERCENT);
             let done_at = match agent.is_staller && self.victim == Some(lease.job) {

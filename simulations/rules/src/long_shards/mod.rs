@@ -62,18 +62,23 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
     const LEADER_KILL_EVERY_S: u64 = 2_400;
     const DISCONNECT_EVERY_S: u64 = 900;
 
-    let (mut fleet, mut rng) = (Fleet::new(seed, verify), SimRng::of(seed, "faults"));
+    let mut fleet = Fleet::new(seed, verify);
+    let mut rng = SimRng::of(seed, "faults");
     let agents: Vec<AgentId> = (0..AGENT_COUNT).map(|_| fleet.add_agent(false)).collect();
     fleet.tick();
     // Memory limits them to two per agent, so some have to wait, and cores are left for the short ones.
     let needs = Resources::one_core(MACHINE.memory_bytes * 2 / 5);
     let long = fleet.submit(None, Shards { count: 2 * AGENT_COUNT + 1, seconds: SIX_HOURS_S, needs });
-    let (began, mut leader_kill_count, mut disconnect_count) = (fleet.now, 0, 0);
-    let (mut short_job_at, mut is_first_result) = (began, true);
+    let began = fleet.now;
+    let mut leader_kill_count = 0;
+    let mut disconnect_count = 0;
+    let mut short_job_at = began;
+    let mut is_first_result = true;
     while !fleet.open.is_empty() && seconds(fleet.now.since(began)) < 8 * SIX_HOURS_S {
         let mut is_due = |every_s| fleet.open.contains(&long) && rng.below(every_s) == 0;
-        let (short_job, leader_kill, disconnect) =
-            (is_due(SHORT_JOB_EVERY_S), is_due(LEADER_KILL_EVERY_S), is_due(DISCONNECT_EVERY_S));
+        let short_job = is_due(SHORT_JOB_EVERY_S);
+        let leader_kill = is_due(LEADER_KILL_EVERY_S);
+        let disconnect = is_due(DISCONNECT_EVERY_S);
         // A job also arrives just before each fault, so that short shards are affected too.
         if (short_job || leader_kill || disconnect) && fleet.has_leader() && short_job_at < fleet.now {
             fleet.submit(None, Shards { count: rng.between(1, 20), seconds: 1, needs: ONE_CORE });

@@ -23,7 +23,8 @@ fn assert_jobs_finish(outcome: &Outcome, what: &str) {
 #[test]
 fn collusion_yields_fewer_wrong_results_than_with_ten_percent_duplication() {
     let scenario = Scenario { bad_per_provider: 20, ..small(Kind::Colluding, 20, 60) };
-    let (hub, duplication) = (run(scenario), run_with_duplication(scenario));
+    let hub = run(scenario);
+    let duplication = run_with_duplication(scenario);
     assert_jobs_finish(&hub, "collusion");
     assert!(hub.wrong * 3 <= duplication.wrong, "{hub:?} vs. {duplication:?}");
     assert!(hub.bad_removed > 0, "no colluding agent was caught: {hub:?}");
@@ -88,7 +89,8 @@ fn jobs_finish_when_no_agent_is_eligible_for_spot_checks() {
 fn spot_check_rate_is_constant_whether_or_not_agents_are_honest() {
     // Probation adds four checks to each agent's 200 results, which is 2%.
     let checked = |scenario| run(scenario).checks as f64 / 20_000.0;
-    let (honest, attacked) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Independent, 20, 40)));
+    let honest = checked(small(Kind::Honest, 0, 0));
+    let attacked = checked(small(Kind::Independent, 20, 40));
     assert!((0.085..0.11).contains(&honest), "8% and probation: {honest}");
     assert!((0.085..0.125).contains(&attacked), "8%, probation and disputes: {attacked}");
 }

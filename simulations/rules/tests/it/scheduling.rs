@@ -19,7 +19,8 @@ fn stragglers_barely_delay_jobs() {
     }
     took.sort_unstable();
     let speeds = [[FAST; 90].as_slice(), &[SLOW; 10]].concat();
-    let (p99, optimal) = (took[197], optimal_makespan_ms(&speeds, 1_000));
+    let p99 = took[197];
+    let optimal = optimal_makespan_ms(&speeds, 1_000);
     let extra = cluster.attempts_started as f64 / 200_000.0 - 1.0;
     println!("p99 {p99} ms, optimal {optimal} ms, {:.1}% extra work", extra * 100.0);
     assert!(p99 * 10 <= optimal * 13, "p99 {p99} ms; the optimum is {optimal} ms");
@@ -36,7 +37,8 @@ fn unresponsive_agents_delay_a_job_by_only_seconds() {
         cluster.run();
         cluster.jobs[&job].took_ms()
     };
-    let (without, with) = (run(0), run(2));
+    let without = run(0);
+    let with = run(2);
     println!("{without} ms, with silent agents {with} ms");
     assert!(with <= without + 10_000, "{with} ms instead of {without} ms");
 }
@@ -98,8 +100,8 @@ fn people_get_equal_shares_in_every_minute_while_agents_come_and_go() {
     let mut people = Vec::new();
     for (person, job_count, priority) in [("anna", 12, 9), ("ben", 1, 0), ("carla", 3, 5), ("dev", 1, 9)] {
         people.push(Vec::from_iter((0..job_count).map(|_| cluster.submit_as(person, priority, 100_000))));
-        let (leaving, before) =
-            (cluster.add_agents(10, FAST), Vec::from_iter(people.iter().map(|jobs| cluster.progress(jobs))));
+        let leaving = cluster.add_agents(10, FAST);
+        let before = Vec::from_iter(people.iter().map(|jobs| cluster.progress(jobs)));
         let end = cluster.now().after(DurationMs(60_000));
         cluster.run_until(|cluster| cluster.now() >= end);
         leaving.into_iter().for_each(|agent| cluster.remove_agent(agent));

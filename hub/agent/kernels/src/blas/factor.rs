@@ -23,7 +23,8 @@ pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let mut columns = transposed(&work.a.reader().block(0, [&work.rows, &work.cols], host.blobs())?, width);
     let mut done = 0;
     for [left, above] in work.finished() {
-        let (left, mut above) = (whole(left.transpose(), host)?, whole(above, host)?);
+        let left = whole(left.transpose(), host)?;
+        let mut above = whole(above, host)?;
         above.iter_mut().for_each(|entry| *entry = -*entry);
         let inner = above.len() / width;
         SimdGemm::default().f64([width, inner, height], &above, &left, &mut columns);
@@ -62,7 +63,8 @@ impl Solver<'_> {
             return host.progress(self.work.cols.start + cols.end as u64, self.work.cols.end);
         }
         let middle = cols.start.midpoint(cols.end);
-        let (first, second) = (cols.start..middle, middle..cols.end);
+        let first = cols.start..middle;
+        let second = middle..cols.end;
         self.solve(first.clone(), host)?;
         let diagonal = self.diagonal.as_ref().unwrap_or(&self.columns);
         let mut factors = Vec::with_capacity(second.len() * first.len());
@@ -78,11 +80,13 @@ impl Solver<'_> {
 
     /// Divides a column by the square root of its pivot.
     fn finish(&mut self, col: usize) -> Result<(), Stop> {
-        let (dtype, column) = (self.work.dtype, &mut self.columns[col * self.height..][..self.height]);
+        let dtype = self.work.dtype;
+        let column = &mut self.columns[col * self.height..][..self.height];
         let (divisor, below) = match &self.diagonal {
             Some(diagonal) => (diagonal[col * self.width + col], column),
             None => {
-                let (pivot, row) = (column[col], self.work.cols.start + col as u64);
+                let pivot = column[col];
+                let row = self.work.cols.start + col as u64;
                 let root = dtype.round(libm::sqrt(pivot));
                 if pivot <= 0.0 && pivot.is_finite() {
                     let detail = format!("A is not positive definite: at row {row}, the pivot is {pivot:?}");

@@ -30,8 +30,11 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 
 /// Computes and encodes a tile of a product.
 fn product(ProductTile { product, tile, .. }: &ProductTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let ([count, height, width], gemm) = (tile.shape(), SimdGemm::default());
-    let (mut a, mut b, mut c) = (product.a.reader(), product.b.reader(), product.c.map(MatrixView::reader));
+    let [count, height, width] = tile.shape();
+    let gemm = SimdGemm::default();
+    let mut a = product.a.reader();
+    let mut b = product.b.reader();
+    let mut c = product.c.map(MatrixView::reader);
     let mut out = Vec::with_capacity((count * height * width * product.dtype.bytes()) as usize);
     for (done, matrix) in (0..).zip(tile.matrices.clone()) {
         let mut sum_of = |terms| {

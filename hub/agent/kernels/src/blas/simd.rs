@@ -56,7 +56,8 @@ impl Product<'_> {
     #[inline(always)]
     fn run<S: Simd, const VECTORS: usize>(mut self, simd: S) {
         let [rows, inner, cols] = self.shape;
-        let (width, depth) = (VECTORS * S::F64_LANES, DEPTH.min(inner));
+        let width = VECTORS * S::F64_LANES;
+        let depth = DEPTH.min(inner);
         let a_entries = ROWS.min(rows.next_multiple_of(HEIGHT)) * depth;
         let b_entries = (PANELS * width).min(cols.next_multiple_of(width)) * depth;
         let mut buffer = vec![0.0; LINE + b_entries + HEIGHT * width + a_entries];
@@ -123,7 +124,8 @@ impl Product<'_> {
         cols: Range<usize>,
         edge: &mut [f64],
     ) {
-        let (stride, width) = (self.shape[2], VECTORS * S::F64_LANES);
+        let stride = self.shape[2];
+        let width = VECTORS * S::F64_LANES;
         let acc = &mut self.acc[rows.start * stride + cols.start..];
         if rows.len() == HEIGHT && cols.len() == width {
             return microkernel::<S, VECTORS>(simd, a, b, acc, stride);

@@ -45,8 +45,10 @@ pub struct Footprint<'a> {
 
 impl<'a> Footprint<'a> {
     pub fn new(simd: Simd, portfolio: &'a Portfolio, hazard: &'a Hazard) -> Footprint<'a> {
-        let (least, leaves) = (hazard.threshold.max(f64::from_bits(1)), portfolio.leaves.len());
-        let (peaks, is_touched) = (vec![[0.0; LEAF_POINTS]; leaves], vec![false; leaves]);
+        let least = hazard.threshold.max(f64::from_bits(1));
+        let leaves = portfolio.leaves.len();
+        let peaks = vec![[0.0; LEAF_POINTS]; leaves];
+        let is_touched = vec![false; leaves];
         Footprint { simd, portfolio, hazard, least, peaks, is_touched, touched: vec![], candidates: vec![], work: 0 }
     }
 
@@ -58,7 +60,8 @@ impl<'a> Footprint<'a> {
     pub fn add_track(&mut self, nodes: &[Node], progress: Progress<'_>) -> Result<(), Stop> {
         let mut storms = Vec::new();
         for pair in nodes.windows(2) {
-            let (from, to) = (&pair[0], &pair[1]);
+            let from = &pair[0];
+            let to = &pair[1];
             if !self.passes_near(from, to) {
                 continue;
             }
@@ -105,7 +108,8 @@ impl<'a> Footprint<'a> {
 
     /// Applies the candidates from `first` on to a subtree.
     fn descend(&mut self, tree: &Subtree, storms: &[Storm], first: usize, progress: Progress<'_>) -> Result<(), Stop> {
-        let (area, own) = (self.portfolio.area(tree), self.candidates.len());
+        let area = self.portfolio.area(tree);
+        let own = self.candidates.len();
         for at in first..own {
             let index = self.candidates[at].1;
             let bound = storms[index].bound(area);
@@ -130,10 +134,12 @@ impl<'a> Footprint<'a> {
         if !core::mem::replace(&mut self.is_touched[leaf], true) {
             self.touched.push(leaf);
         }
-        let (candidates, peaks) = (&self.candidates[first..], &mut self.peaks[leaf]);
+        let candidates = &self.candidates[first..];
+        let peaks = &mut self.peaks[leaf];
         let best =
             (0..candidates.len()).fold(0, |best, at| if candidates[at].0 > candidates[best].0 { at } else { best });
-        let (mut later, mut earlier) = (candidates[best..].iter(), candidates[..best].iter().rev());
+        let mut later = candidates[best..].iter();
+        let mut earlier = candidates[..best].iter().rev();
         let mut lowest = 0.0;
         for _ in 0..later.len().max(earlier.len()) {
             for (bound, index) in [later.next(), earlier.next()].into_iter().flatten() {
@@ -150,9 +156,12 @@ impl<'a> Footprint<'a> {
         if self.touched.is_empty() {
             return row;
         }
-        let (mut ground_up, mut insured, steps) = (Sum::default(), Sum::default(), &self.portfolio.steps);
+        let mut ground_up = Sum::default();
+        let mut insured = Sum::default();
+        let steps = &self.portfolio.steps;
         for at in self.touched.drain(..) {
-            let (leaf, peaks) = (&self.portfolio.leaves[at], core::mem::take(&mut self.peaks[at]));
+            let leaf = &self.portfolio.leaves[at];
+            let peaks = core::mem::take(&mut self.peaks[at]);
             self.is_touched[at] = false;
             for (lane, wind) in peaks.into_iter().enumerate().take(leaf.count).filter(|(_, wind)| *wind >= self.least) {
                 row.points_hit += 1;

@@ -21,16 +21,19 @@ pub fn offset_km(from: (f64, f64), to: (f64, f64)) -> (f64, f64) {
 
 /// Returns the initial great-circle bearing, clockwise from north.
 pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
-    let (lat1, lat2) = (radians(from.0), radians(to.0));
+    let lat1 = radians(from.0);
+    let lat2 = radians(to.0);
     let (sin_d, cos_d) = core_math::sincos(radians(to.1 - from.1));
-    let ((sin1, cos1), (sin2, cos2)) = (core_math::sincos(lat1), core_math::sincos(lat2));
+    let (sin1, cos1) = core_math::sincos(lat1);
+    let (sin2, cos2) = core_math::sincos(lat2);
     core_math::atan2(sin_d * cos2, cos1 * sin2 - sin1 * cos2 * cos_d)
 }
 
 /// Returns the central angle between two positions, using the haversine formula.
 pub fn arc(from: (f64, f64), to: (f64, f64)) -> f64 {
     let half = |degrees: f64| core_math::sin(radians(degrees) / 2.0);
-    let (lat, lon) = (half(to.0 - from.0), half(to.1 - from.1));
+    let lat = half(to.0 - from.0);
+    let lon = half(to.1 - from.1);
     let cosines = core_math::cos(radians(from.0)) * core_math::cos(radians(to.0));
     let a = lat * lat + cosines * (lon * lon);
     2.0 * core_math::asin(libm::sqrt(a.clamp(0.0, 1.0)))

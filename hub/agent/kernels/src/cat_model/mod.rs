@@ -111,7 +111,8 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     let generator = Generator::new(hazard.seed, hazard.stream);
     let mut rows = Vec::with_capacity(count as usize * ROW_BYTES);
     let mut footprint = Footprint::new(*simd, portfolio, hazard);
-    let (mut nodes, mut walk) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut walk = None;
     for done in 0..count {
         let (track, member) = grid.cell(first + done);
         if done == 0 || member == grid.first_member {
@@ -149,7 +150,8 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
 fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Node>, Stop> {
     // The end of the previous track, if there is one, and of this one.
     let mut ends = [[0; 4]; 2];
-    let (wanted, offset) = (&mut ends[usize::from(track == 0)..], 4 * u64::from(track.saturating_sub(1)));
+    let wanted = &mut ends[usize::from(track == 0)..];
+    let offset = 4 * u64::from(track.saturating_sub(1));
     host.read(&tracks.blob, tracks.index_start() + offset, wanted.as_flattened_mut())?;
     let [from, to] = ends.map(u32::from_le_bytes);
     let count = to.checked_sub(from).filter(|count| (1..=TRACK_NODES_MAX as u32).contains(count) && to <= tracks.nodes);

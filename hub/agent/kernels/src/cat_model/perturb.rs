@@ -57,7 +57,8 @@ pub struct Walk {
 impl Walk {
     pub fn new(nodes: &[Node], perturb: Perturb) -> Walk {
         let leg = |pair: &[Node]| {
-            let (from, to) = ((pair[0].lat, pair[0].lon), (pair[1].lat, pair[1].lon));
+            let from = (pair[0].lat, pair[0].lon);
+            let to = (pair[1].lat, pair[1].lon);
             let correlations = [perturb.autocorr_ddirection, perturb.autocorr_dspeed]
                 .map(|hourly| core_math::pow(hourly, pair[1].dt_h));
             Leg { to: pair[1], bearing: geo::bearing(from, to), arc: geo::arc(from, to), correlations }
@@ -76,11 +77,13 @@ impl Walk {
             return moved;
         }
         moved.push(Node { lat: position.0, lon: position.1, ..first });
-        let (mut directions, mut speeds) = (CorrelatedUniforms::default(), CorrelatedUniforms::default());
+        let mut directions = CorrelatedUniforms::default();
+        let mut speeds = CorrelatedUniforms::default();
         let mut heading_change = 0.0;
         for (Leg { to, bearing, arc, correlations: [direction, speed] }, node) in self.legs.iter().zip(1..) {
             let fresh = normals(uniforms(node));
-            let (turn, stretch) = (directions.uniform(fresh[0], *direction), speeds.uniform(fresh[1], *speed));
+            let turn = directions.uniform(fresh[0], *direction);
+            let stretch = speeds.uniform(fresh[1], *speed);
             heading_change += to.dt_h * self.perturb.max_ddirection * (2.0 * turn - 1.0);
             let longer = 1.0 + self.perturb.max_dspeed_rel * (2.0 * stretch - 1.0);
             position = geo::destination(position, bearing + heading_change, arc * longer);

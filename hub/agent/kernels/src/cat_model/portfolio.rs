@@ -68,7 +68,8 @@ pub struct Subtree {
 impl Subtree {
     /// Returns the two halves, or `None` for a leaf.
     pub fn halves(&self) -> Option<[Subtree; 2]> {
-        let (first, Range { start, end }) = (split(self.leaves.len()), self.leaves.clone());
+        let first = split(self.leaves.len());
+        let Range { start, end } = self.leaves.clone();
         (self.leaves.len() > 1).then(|| {
             let second = Subtree { index: self.index + 2 * first, leaves: start + first..end };
             [Subtree { index: self.index + 1, leaves: start..start + first }, second]
@@ -87,12 +88,15 @@ impl Portfolio {
     /// # Errors
     /// Fails if the host does, or with `blob-unreadable` if the blob does not match its description.
     pub fn read(exposure: &ExposureBlob, host: &mut dyn Host) -> Result<Portfolio, Stop> {
-        let (points, step_count) = (exposure.points as usize, exposure.steps as usize);
+        let points = exposure.points as usize;
+        let step_count = exposure.steps as usize;
         let is_small = (1..=POINTS_MAX).contains(&points) && step_count <= STEPS_MAX;
         if !is_small || host.blobs().bytes(&exposure.blob)? != exposure.bytes() {
             return Err(unreadable("the points"));
         }
-        let (mut leaves, mut total, mut end) = (Vec::with_capacity(points.div_ceil(LEAF_POINTS)), Sum::default(), 0);
+        let mut leaves = Vec::with_capacity(points.div_ceil(LEAF_POINTS));
+        let mut total = Sum::default();
+        let mut end = 0;
         for piece in pieces::<POINT_BYTES>(host.blobs(), exposure.blob, points as u64) {
             for point in piece?.iter().map(Point::decode) {
                 let Point { lat, lon, value, steps } = point;
@@ -104,8 +108,11 @@ impl Portfolio {
                     leaves.push(Leaf { lat, lon, value, steps: [end; LEAF_POINTS + 1], count: 0 });
                 }
                 let leaf = leaves.last_mut().expect("a leaf was added");
-                (leaf.lat[leaf.count], leaf.lon[leaf.count], leaf.value[leaf.count]) = (lat, lon, value);
-                (leaf.count, end) = (leaf.count + 1, end + u32::from(steps));
+                leaf.lat[leaf.count] = lat;
+                leaf.lon[leaf.count] = lon;
+                leaf.value[leaf.count] = value;
+                leaf.count += 1;
+                end += u32::from(steps);
                 leaf.steps[leaf.count] = end;
                 total.add(value);
             }
@@ -114,7 +121,8 @@ impl Portfolio {
         if end != exposure.steps || total.rounded() != exposure.total_value {
             return Err(unreadable("the points"));
         }
-        let (mut steps, mut piece) = (Vec::with_capacity(step_count), Vec::new());
+        let mut steps = Vec::with_capacity(step_count);
+        let mut piece = Vec::new();
         while steps.len() < step_count {
             host.progress(0, 1)?;
             piece.resize((step_count - steps.len()).min(8192), [0; STEP_BYTES]);

@@ -22,7 +22,8 @@ fn hourly(nodes: &[Node]) -> Vec<Node> {
     let mut found = Vec::with_capacity(resampled_count(nodes, None).min(TRACK_NODES_MAX as f64) as usize);
     found.extend(nodes.first());
     for pair in nodes.windows(2) {
-        let (steps, room) = (libm::ceil(pair[1].dt_h), TRACK_NODES_MAX - found.len());
+        let steps = libm::ceil(pair[1].dt_h);
+        let room = TRACK_NODES_MAX - found.len();
         let node = |step| between(&pair[0], &pair[1], f64::from(step) / steps, pair[1].dt_h / steps);
         found.extend((1..=steps as u32).take(room).map(node));
     }
@@ -35,7 +36,8 @@ fn evenly(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     let count = resampled_count(nodes, Some(dt_h)).min(TRACK_NODES_MAX as f64) as usize;
     let mut found = Vec::with_capacity(count);
     found.push(*first);
-    let (mut next, mut before) = (1, 0.0);
+    let mut next = 1;
+    let mut before = 0.0;
     for i in 1..count {
         let at = i as f64 * dt_h;
         while next + 1 < nodes.len() && before + nodes[next].dt_h <= at {

@@ -26,7 +26,8 @@ const RINGS: usize = 64;
 const RING_KM: f64 = REACH_KM / RINGS as f64;
 /// The inner radius of each ring.
 const RING_STARTS: [f64; RINGS] = {
-    let (mut starts, mut ring) = ([EYE_KM; RINGS], 1);
+    let mut starts = [EYE_KM; RINGS];
+    let mut ring = 1;
     while ring < RINGS {
         starts[ring] = ring as f64 * RING_KM;
         ring += 1;
@@ -88,11 +89,14 @@ impl Storm {
     pub fn new(simd: Simd, wind: Wind, before: &Node, node: &Node) -> Storm {
         let (east, north) = geo::offset_km((before.lat, before.lon), (node.lat, node.lon));
         let to_ms = 1000.0 / 3600.0 / node.dt_h;
-        let (mut east, mut north) = (east * to_ms, north * to_ms);
+        let mut east = east * to_ms;
+        let mut north = north * to_ms;
         let mut speed = sqrt(east * east + north * north);
         if speed > TRANSLATION_MS_MAX {
             let fraction = TRANSLATION_MS_MAX / speed;
-            (east, north, speed) = (east * fraction, north * fraction, TRANSLATION_MS_MAX);
+            east = east * fraction;
+            north = north * fraction;
+            speed = TRANSLATION_MS_MAX;
         }
         let drop_hpa = (node.penv - node.pcen).max(DROP_MIN);
         let (sin_lat, cos_lat) = sin_cos_turns(node.lat.abs() / 360.0);
@@ -165,7 +169,8 @@ impl Storm {
     fn at(&self, wind: Wind, lat: f64, lon: f64) -> f64 {
         let east = lon - self.lon;
         let east = east + if east >= 180.0 { -360.0 } else { 0.0 } + if east < -180.0 { 360.0 } else { 0.0 };
-        let (dx, dy) = (DEGREE_KM * east * self.cos_lat, DEGREE_KM * (lat - self.lat));
+        let dx = DEGREE_KM * east * self.cos_lat;
+        let dy = DEGREE_KM * (lat - self.lat);
         let distance = sqrt(dx * dx + dy * dy);
         let r_km = lesser(greater(distance, EYE_KM), REACH_KM);
         let inverse = 1.0 / r_km;
@@ -179,7 +184,8 @@ impl Storm {
         };
         // The rotational wind is tangential.
         let scale = rotation * inverse * self.turn;
-        let (u, v) = (self.translation.0 * near - scale * dy, self.translation.1 * near + scale * dx);
+        let u = self.translation.0 * near - scale * dy;
+        let v = self.translation.1 * near + scale * dx;
         let speed = sqrt(u * u + v * v);
         if distance == r_km { speed } else { 0.0 }
     }
@@ -215,7 +221,8 @@ impl Storm {
 
     #[inline(always)]
     fn emanuel(&self, r_km: f64) -> f64 {
-        let (r, radius) = (r_km * 1000.0, self.radius_km * 1000.0);
+        let r = r_km * 1000.0;
+        let radius = self.radius_km * 1000.0;
         let momentum = self.vmax * radius + 0.5 * self.coriolis * (radius * radius);
         2.0 * r * momentum / (radius * radius + r * r)
     }
@@ -258,12 +265,15 @@ mod tests {
             low + (high - low) * (state >> 11) as f64 / (1u64 << 53) as f64
         };
         for wind in [Wind::H08, Wind::H80, Wind::H10, Wind::ER11].repeat(300) {
-            let (lat, pcen, rmax_nm) = (uniform(-70.0, 70.0), uniform(880.0, 1010.0), exp(uniform(0.0, 5.5)));
+            let lat = uniform(-70.0, 70.0);
+            let pcen = uniform(880.0, 1010.0);
+            let rmax_nm = exp(uniform(0.0, 5.5));
             let node = Node { dt_h: 1.0, lat, lon: 0.0, vmax_kn: uniform(0.0, 180.0), pcen, penv: 1010.0, rmax_nm };
             let before = Node { lat: lat + uniform(-0.5, 0.5), lon: uniform(-0.5, 0.5), ..node };
             let storm = Storm::new(Simd::detect(), wind, &before, &node);
             for _ in 0..200 {
-                let (r_km, (sin, cos)) = (uniform(2.0 * EYE_KM, REACH_KM), sin_cos_turns(uniform(0.0, 1.0)));
+                let r_km = uniform(2.0 * EYE_KM, REACH_KM);
+                let (sin, cos) = sin_cos_turns(uniform(0.0, 1.0));
                 let found = storm.at(wind, lat + r_km * sin / DEGREE_KM, r_km * cos / DEGREE_KM / storm.cos_lat);
                 let bounds = &storm.bounds[..=(r_km / RING_KM) as usize];
                 assert!(found > 0.0 && bounds.iter().all(|bound| found <= *bound), "{found} at {r_km} km of {storm:?}");

@@ -30,7 +30,8 @@ pub fn run(
     if count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
         return Err(unreadable("the events"));
     }
-    let (mut losses, mut rates) = (Vec::with_capacity(count as usize), Vec::with_capacity(count as usize));
+    let mut losses = Vec::with_capacity(count as usize);
+    let mut rates = Vec::with_capacity(count as usize);
     for piece in pieces::<EVENT_BYTES>(host.blobs(), *events, count) {
         for [gross, ground_up, rate] in piece?.iter().map(|event| floats(event)) {
             losses.push([gross, ground_up]);

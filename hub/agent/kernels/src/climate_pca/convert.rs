@@ -124,11 +124,14 @@ impl Output {
             self.dtype = Dtype::F64;
         }
         let marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
-        let (order, samples) = (source.grid.order(source.is_fortran), source.member.samples);
+        let order = source.grid.order(source.is_fortran);
+        let samples = source.member.samples;
         let mut stored = vec![0.0; source.sample_values() as usize];
-        let (run_points, run_bytes) =
-            (stored.len() / source.runs as usize, (source.sample_bytes() / source.runs) as usize);
-        let (mut sample, mut low, mut high) = (0, 0.0, 0.0);
+        let run_points = stored.len() / source.runs as usize;
+        let run_bytes = (source.sample_bytes() / source.runs) as usize;
+        let mut sample = 0;
+        let mut low = 0.0;
+        let mut high = 0.0;
         while sample < samples {
             let slab = slabs(sample, host)?;
             let count = slab.len() / source.sample_bytes() as usize;
@@ -189,7 +192,8 @@ impl Output {
 /// Widens a range to include all values but NaN.
 fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
     const LANES: usize = 8;
-    let (mut lows, mut highs) = ([low; LANES], [high; LANES]);
+    let mut lows = [low; LANES];
+    let mut highs = [high; LANES];
     let mut include = |values: &[f64]| {
         for ((low, high), value) in lows.iter_mut().zip(&mut highs).zip(values) {
             *low = if *value < *low { *value } else { *low };

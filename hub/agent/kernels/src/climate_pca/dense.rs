@@ -49,7 +49,8 @@ pub fn transposed(matrix: &[f64], columns: usize) -> Vec<f64> {
 
 /// Returns `a · b`, where `a` has `inner` columns.
 pub fn product(gemm: &dyn Gemm, a: &[f64], inner: usize, b: &[f64]) -> Vec<f64> {
-    let (rows, columns) = (a.len() / inner, b.len() / inner);
+    let rows = a.len() / inner;
+    let columns = b.len() / inner;
     let mut out = vec![0.0; rows * columns];
     gemm.f64([rows, inner, columns], a, b, &mut out);
     out

@@ -47,7 +47,8 @@ struct Tridiagonal {
 
 impl Tridiagonal {
     fn of(mut full: Vec<f64>, n: usize, host: &mut dyn Host) -> Result<Tridiagonal, Stop> {
-        let (mut diagonal, mut subdiagonal) = (vec![0.0; n], vec![0.0; n]);
+        let mut diagonal = vec![0.0; n];
+        let mut subdiagonal = vec![0.0; n];
         let mut reflections = Vec::new();
         for k in 0..n {
             diagonal[k] = full[k * n + k];
@@ -78,7 +79,8 @@ impl Tridiagonal {
             // A − v pᵀ − p vᵀ.
             for i in 0..m {
                 let row = &mut full[(k + 1 + i) * n + k + 1..(k + 2 + i) * n];
-                let (vi, pi) = (v[i], p[i]);
+                let vi = v[i];
+                let pi = p[i];
                 for ((entry, v), p) in row.iter_mut().zip(&v).zip(&p) {
                     *entry -= vi * p + pi * v;
                 }
@@ -92,7 +94,8 @@ impl Tridiagonal {
     /// Diagonalizes T in place. Returns its eigenvectors as rows.
     fn diagonalize(&mut self, host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
         let n = self.diagonal.len();
-        let (d, e) = (&mut self.diagonal, &mut self.subdiagonal);
+        let d = &mut self.diagonal;
+        let e = &mut self.subdiagonal;
         // Deflate relative to the matrix norm rather than the neighboring entries. Next to eigenvalues that are pure
         // rounding noise, an off-diagonal entry might never become negligible.
         let sizes = d.iter().zip(e.iter()).map(|(d, e)| d.abs() + e.abs());
@@ -109,10 +112,13 @@ impl Tridiagonal {
                 let g = (d[l + 1] - d[l]) / (2.0 * e[l]);
                 let r = libm::sqrt(g * g + 1.0);
                 let mut g = d[m] - d[l] + e[l] / (g + if g < 0.0 { -r } else { r });
-                let (mut s, mut c, mut p) = (1.0, 1.0, 0.0);
+                let mut s = 1.0;
+                let mut c = 1.0;
+                let mut p = 0.0;
                 let mut split = false;
                 for i in (l..m).rev() {
-                    let (f, b) = (s * e[i], c * e[i]);
+                    let f = s * e[i];
+                    let b = c * e[i];
                     let r = libm::sqrt(f * f + g * g);
                     e[i + 1] = r;
                     if r == 0.0 {

@@ -43,8 +43,10 @@ pub fn leading(
         false => (0..(block * order) as u64).map(noise).collect(),
     };
     let capacity = basis_max.min(order) * order;
-    let (mut basis, mut image): (Vec<f64>, Vec<f64>) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
-    let (mut scale, mut leading) = (None, Vec::new());
+    let mut basis: Vec<f64> = Vec::with_capacity(capacity);
+    let mut image: Vec<f64> = Vec::with_capacity(capacity);
+    let mut scale = None;
+    let mut leading = Vec::new();
     for iteration in 0..stopping.iterations_max {
         // The number of iterations is not known in advance.
         host.progress(iteration, iteration + 6)?;
@@ -63,7 +65,8 @@ pub fn leading(
         let projected = product(gemm, &basis, order, &transposed(&image, order));
         let kept = if is_full { (2 * block).max(basis_max / 2) } else { block };
         let (values, rotation) = eigen::leading(projected, count, kept.min(count), host)?;
-        let (ritz, ritz_image) = (product(gemm, &rotation, count, &basis), product(gemm, &rotation, count, &image));
+        let ritz = product(gemm, &rotation, count, &basis);
+        let ritz_image = product(gemm, &rotation, count, &image);
         next = ritz_image[..block.min(count) * order].to_vec();
         for ((residual, vector), value) in next.chunks_exact_mut(order).zip(ritz.chunks_exact(order)).zip(&values) {
             add_scaled(residual, -value, vector);

@@ -59,8 +59,10 @@ pub fn run_with(payload: &[u8], host: &mut dyn Host, gemm: &dyn Gemm, hdf5: Hdf5
 
 /// Stores a member's field as the modes represent it, in a `.npy` file of shape (samples, grid…).
 fn reconstruct(anomalies: &Anomalies<'_>, solution: Digest, member: usize, blobs: &dyn Blobs) -> Result<Digest, Fault> {
-    let (catalog, size) = (&anomalies.catalog, anomalies.matrix.size);
-    let (solution, span) = (Solution::open(blobs, solution, size)?, catalog.spans[member]);
+    let catalog = &anomalies.catalog;
+    let size = anomalies.matrix.size;
+    let solution = Solution::open(blobs, solution, size)?;
+    let span = catalog.spans[member];
     let modes = (0..solution.modes).map(|mode| Ok((solution.pc(mode)?, solution.eof(mode)?)));
     let modes = modes.collect::<Result<Vec<_>, Fault>>()?;
     let rows = (span.first as usize..(span.first + span.samples) as usize).map(|sample| {

@@ -34,7 +34,8 @@ pub fn gram_tile(
 ) -> Result<Vec<f64>, Stop> {
     let size = y.matrix.size;
     let mut tile = vec![0.0; len(rows) * len(columns)];
-    let (mut block, mut flipped) = (Vec::new(), Vec::new());
+    let mut block = Vec::new();
+    let mut flipped = Vec::new();
     for terms in split(size.terms(), TILE_TERMS) {
         host.progress(terms.start, size.terms())?;
         let read = |lines: &Range<u64>, out: &mut Vec<f64>| match size.is_dual() {
@@ -63,7 +64,8 @@ pub struct Products<'a> {
 impl Products<'_> {
     /// Calls `visit` with each block's samples, the index of its panel of points, and its entries.
     fn scan(&self, host: &mut dyn Host, mut visit: impl FnMut(Range<usize>, usize, &[f64])) -> Result<(), Stop> {
-        let (size, mut block) = (self.y.matrix.size, Vec::new());
+        let size = self.y.matrix.size;
+        let mut block = Vec::new();
         for samples in split(size.samples, BLOCK_SAMPLES) {
             for (panel, points) in split(size.points, BLOCK_POINTS).enumerate() {
                 host.progress(0, 1)?;
@@ -77,9 +79,11 @@ impl Products<'_> {
     /// Returns Y v for each vector v over the points, and the sum of the squares of Y.
     pub fn series(&self, patterns: &[f64], host: &mut dyn Host) -> Result<(Vec<f64>, f64), Stop> {
         let size = self.y.matrix.size;
-        let (count, right) = (patterns.len() / size.points as usize, transposed(patterns, size.points as usize));
+        let count = patterns.len() / size.points as usize;
+        let right = transposed(patterns, size.points as usize);
         let panels: Vec<&[f64]> = right.chunks(BLOCK_POINTS as usize * count).collect();
-        let (mut out, mut total) = (vec![0.0; size.samples as usize * count], 0.0);
+        let mut out = vec![0.0; size.samples as usize * count];
+        let mut total = 0.0;
         self.scan(host, |samples, panel, block| {
             let shape = [samples.len(), block.len() / samples.len(), count];
             self.gemm.f64(shape, block, panels[panel], &mut out[samples.start * count..samples.end * count]);

@@ -23,8 +23,10 @@ pub fn run(
     host: &mut dyn Host,
     gemm: &dyn Gemm,
 ) -> Result<Digest, Stop> {
-    let (size, products) = (y.matrix.size, Products { y, gemm });
-    let (samples, points) = (size.samples as usize, size.points as usize);
+    let size = y.matrix.size;
+    let products = Products { y, gemm };
+    let samples = size.samples as usize;
+    let points = size.points as usize;
     let vectors = if let Some((edge, tiles)) = gram {
         let matrix = assemble(y, *edge, tiles, host)?;
         let multiply = |vectors: &[f64], _: &mut dyn Host| Ok(product(gemm, vectors, size.order() as usize, &matrix));

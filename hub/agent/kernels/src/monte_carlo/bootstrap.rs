@@ -62,8 +62,11 @@ impl Engine for Resample {
 /// Draws `count` indices below `count`, and passes them to `visit` in chunks so that their cache misses overlap.
 fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[u32])) {
     let rejected_below = count.wrapping_neg() % count;
-    let (mut low, mut high, mut indices) = ([0; BLOCKS_MAX], [0; BLOCKS_MAX], [[0; 4]; BLOCKS_MAX]);
-    let (mut left, mut position) = (count as usize, sample.wrapping_mul(POSITIONS_PER_SAMPLE));
+    let mut low = [0; BLOCKS_MAX];
+    let mut high = [0; BLOCKS_MAX];
+    let mut indices = [[0; 4]; BLOCKS_MAX];
+    let mut left = count as usize;
+    let mut position = sample.wrapping_mul(POSITIONS_PER_SAMPLE);
     while left > 0 {
         let blocks = left.div_ceil(4).next_multiple_of(8).min(BLOCKS_MAX);
         draws.generator.fill(draws.simd, position, &mut low[..blocks], &mut high);
@@ -80,7 +83,8 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
                 least = least.min((a as u32).min(b as u32).min(c as u32).min(d as u32));
             }
         });
-        let (indices, mut accepted) = (indices.as_flattened_mut(), 4 * blocks);
+        let indices = indices.as_flattened_mut();
+        let mut accepted = 4 * blocks;
         if least < rejected_below {
             accepted = 0;
             for product in words().flat_map(products).filter(|product| *product as u32 >= rejected_below) {
@@ -96,7 +100,8 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
 
 /// Returns the median of a resample that contains `sorted[i]` `counts[i]` times.
 fn median(sorted: &[f64], counts: &[u32]) -> f64 {
-    let (mut next, mut passed) = (0, 0);
+    let mut next = 0;
+    let mut passed = 0;
     let [lower, upper] = [(sorted.len() - 1) / 2, sorted.len() / 2].map(|rank| {
         while passed <= rank {
             passed += counts[next] as usize;
@@ -122,8 +127,10 @@ mod tests {
     #[test]
     fn rejected_indices_are_drawn_again() {
         // For this count, about one index in 2,200 is rejected.
-        let (draws, count) = (Draws::new(1, 2, crate::math::Simd::detect()), 3_000_000);
-        let (mut drawn, mut short_chunks) = (0, 0);
+        let draws = Draws::new(1, 2, crate::math::Simd::detect());
+        let count = 3_000_000;
+        let mut drawn = 0;
+        let mut short_chunks = 0;
         draw_indices(&draws, 5, count, |indices| {
             assert!(indices.iter().all(|index| *index < count));
             drawn += indices.len();

@@ -29,7 +29,8 @@ pub struct Draws {
 
 impl Draws {
     pub fn new(seed: u64, stream: u64, simd: Simd) -> Draws {
-        let (words, pairs) = ([[0; BLOCKS_MAX]; 2], [[0.0; 2]; BLOCKS_MAX]);
+        let words = [[0; BLOCKS_MAX]; 2];
+        let pairs = [[0.0; 2]; BLOCKS_MAX];
         Draws { generator: Generator::new(seed, stream), simd, first: 0, count: 0, words, pairs }
     }
 

@@ -68,13 +68,15 @@ impl Evaluator {
     pub fn evaluate(&mut self, first: u64, values: &mut [f64]) {
         assert!(values.len() <= LANES, "batch is too large");
         if !self.antithetic {
-            (self.draws.first, self.draws.count) = (first, values.len());
+            self.draws.first = first;
+            self.draws.count = values.len();
             return self.engine.evaluate(&mut self.draws, values);
         }
         let mut lanes = [0.0; LANES];
         for (i, values) in values.chunks_mut(LANES / 2).enumerate() {
             let count = values.len();
-            (self.draws.first, self.draws.count) = (first + (i * LANES / 2) as u64, count);
+            self.draws.first = first + (i * LANES / 2) as u64;
+            self.draws.count = count;
             self.engine.evaluate(&mut self.draws, &mut lanes[..2 * count]);
             for ((value, plain), mirrored) in values.iter_mut().zip(&lanes).zip(&lanes[count..]) {
                 *value = (plain + mirrored) / 2.0;

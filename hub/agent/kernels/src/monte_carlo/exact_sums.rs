@@ -48,8 +48,11 @@ impl FixedPoint {
             let rounded = value + rounder;
             (i64::from(rounded.to_bits() as i32), value - (rounded - rounder))
         };
-        let (high, middle, low) = (rounder(2), rounder(1), rounder(0));
-        let (mut sums, mut lost) = ([0i64; 9], 0);
+        let high = rounder(2);
+        let middle = rounder(1);
+        let low = rounder(0);
+        let mut sums = [0i64; 9];
+        let mut lost = 0;
         for value in values {
             let (a, rest) = split(*value, high);
             let (b, rest) = split(rest, middle);
@@ -174,7 +177,8 @@ mod tests {
         ];
         for simd in [Simd::BASELINE, Simd::detect()] {
             let mut sums = ExactSums::default();
-            let (mut sum, mut squares) = (Sum::default(), SquareSum::default());
+            let mut sum = Sum::default();
+            let mut squares = SquareSum::default();
             for (i, (values, is_fixed_point)) in batches.into_iter().enumerate() {
                 assert_eq!(FixedPoint::of(values).is_some(), is_fixed_point, "batch {i}");
                 for value in values {

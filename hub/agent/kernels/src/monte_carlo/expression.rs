@@ -47,7 +47,8 @@ macro_rules! update {
     };
     ($lanes:expr, $others:expr, |$x:ident, $y:ident| $value:expr) => {
         for (lane, other) in $lanes.iter_mut().zip($others.iter()) {
-            let ($x, $y) = (*lane, *other);
+            let $x = *lane;
+            let $y = *other;
             *lane = $value;
         }
     };

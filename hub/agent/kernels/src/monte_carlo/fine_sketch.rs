@@ -73,9 +73,11 @@ mod tests {
             let mut values = cluster(midpoint, spread, 30_000);
             let fine = filled(&values).expect("clustered values");
             values.sort_by(f64::total_cmp);
-            let (sketched, mut last) = (values_of(&fine), f64::NEG_INFINITY);
+            let sketched = values_of(&fine);
+            let mut last = f64::NEG_INFINITY;
             for rank in (0..30_000).step_by(997) {
-                let (found, exact) = (sketched[rank], values[rank]);
+                let found = sketched[rank];
+                let exact = values[rank];
                 let error = (found - exact).abs();
                 assert!(error <= fine.relative_error() * exact.abs() && error <= 0.01 * spread, "{found} {exact}");
                 assert!(found >= last);

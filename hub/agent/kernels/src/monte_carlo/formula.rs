@@ -32,7 +32,8 @@ impl Formula {
             _ => Default::default(),
         };
         let variables = program.variables().to_vec();
-        let (inputs, volume) = (vec![[0.0; LANES]; variables.len()], volume(&lower, &upper));
+        let inputs = vec![[0.0; LANES]; variables.len()];
+        let volume = volume(&lower, &upper);
         Some(Formula { variables, inputs, lower, upper, volume, machine: Machine::new(program) })
     }
 }
@@ -46,7 +47,8 @@ impl Engine for Formula {
                 Variable::Normal(i) => draws.normals(i.into(), input),
                 Variable::Coordinate(i) => {
                     draws.uniforms(i.into(), input);
-                    let (lower, upper) = (self.lower[i as usize], self.upper[i as usize]);
+                    let lower = self.lower[i as usize];
+                    let upper = self.upper[i as usize];
                     input.iter_mut().for_each(|x| *x = lower + (upper - lower) * *x);
                 }
             }

@@ -33,7 +33,8 @@ pub fn cos(x: f64) -> f64 {
 
 #[inline(always)]
 pub fn tanh(x: f64) -> f64 {
-    let (size, square) = (x.abs(), x * x);
+    let size = x.abs();
+    let square = x * x;
     let e = exp(-2.0 * size);
     // Near zero, 1 − e cancels, and a convergent of Lambert's continued fraction is used instead.
     let above = size * (135_135.0 + square * (17_325.0 + square * (378.0 + square)));

@@ -34,8 +34,10 @@ struct Step {
 impl Step {
     fn new(heston: &Heston) -> Step {
         let Heston { kappa, theta, rho, .. } = *heston;
-        let (dt, xi) = (heston.maturity / f64::from(heston.steps), heston.xi.max(XI_MIN));
-        let (decay, reverted) = (exp(-kappa * dt), -core_math::expm1(-kappa * dt));
+        let dt = heston.maturity / f64::from(heston.steps);
+        let xi = heston.xi.max(XI_MIN);
+        let decay = exp(-kappa * dt);
+        let reverted = -core_math::expm1(-kappa * dt);
         let spread = xi * xi * if reverted > f64::EPSILON { reverted / kappa } else { dt };
         Step {
             mean: [theta * reverted, decay],
@@ -49,7 +51,8 @@ impl Step {
     /// Returns the next variance and the log return. The branches share their divisions and one logarithm.
     #[inline(always)]
     fn advance<const EXPONENTIAL: bool>(&self, v: f64, [z_variance, z_price, u]: [f64; 3]) -> (f64, f64) {
-        let (m, s2) = (self.mean[0] + self.mean[1] * v, self.variance[0] + self.variance[1] * v);
+        let m = self.mean[0] + self.mean[1] * v;
+        let s2 = self.variance[0] + self.variance[1] * v;
         let is_quadratic = !EXPONENTIAL || s2 <= PSI_CRITICAL * m * m;
         let select = |quadratic: f64, exponential: f64| if is_quadratic { quadratic } else { exponential };
         // In Andersen's notation, `centre` is ab² or m, and `scale` is a or 1/β.
@@ -83,7 +86,8 @@ pub struct HestonPaths {
 
 impl HestonPaths {
     pub fn new(heston: &Heston) -> HestonPaths {
-        let (payoff, step) = (Payoff::new(&heston.option()), Step::new(heston));
+        let payoff = Payoff::new(&heston.option());
+        let step = Step::new(heston);
         HestonPaths { payoff, step, steps: heston.steps, v0: heston.v0, needs_exponential: heston.can_reach_zero() }
     }
 
@@ -103,7 +107,8 @@ impl HestonPaths {
                 let drawn = z_variance.iter().zip(&z_price).zip(&u);
                 for ((x, v), ((z_variance, z_price), u)) in returns.iter_mut().zip(&mut variances).zip(drawn) {
                     let (next, log_return) = step.advance::<EXPONENTIAL>(*v, [*z_variance, *z_price, *u]);
-                    (*v, *x) = (next, *x + log_return);
+                    *v = next;
+                    *x += log_return;
                 }
             }
             for x in returns {

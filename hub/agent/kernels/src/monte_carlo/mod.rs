@@ -133,7 +133,8 @@ impl ShardRun {
     /// Returns the encoded result for the samples computed so far.
     pub fn result(&mut self) -> Vec<u8> {
         let (sum, squares) = self.sums.sums();
-        let (sum, squares) = (sum.canonical(), squares.canonical());
+        let sum = sum.canonical();
+        let squares = squares.canonical();
         let summary = Summary {
             format: FORMAT,
             count: self.done,

@@ -42,7 +42,9 @@ struct Step {
 
 impl Step {
     fn new(gbm: &Gbm, steps: u32) -> Step {
-        let (r, q, v) = (gbm.rate, gbm.dividend_yield, gbm.volatility);
+        let r = gbm.rate;
+        let q = gbm.dividend_yield;
+        let v = gbm.volatility;
         let dt = gbm.maturity / f64::from(steps);
         Step { drift: (r - q - 0.5 * v * v) * dt, deviation: v * sqrt(dt) }
     }
@@ -109,7 +111,8 @@ impl Asian {
 
 impl Engine for Asian {
     fn evaluate(&mut self, draws: &mut Draws, sums: &mut [f64]) {
-        let (normals, returns) = (&mut [0.0; LANES][..sums.len()], &mut [0.0; LANES]);
+        let normals = &mut [0.0; LANES][..sums.len()];
+        let returns = &mut [0.0; LANES];
         sums.fill(0.0);
         vectorized!(draws.simd, {
             let Asian { payoff, step, steps, geometric } = *self;
@@ -153,14 +156,16 @@ pub struct Barrier {
 
 impl Barrier {
     pub fn new(gbm: &Gbm, terms: model::Barrier) -> Barrier {
-        let (payoff, step) = (Payoff::new(gbm), Step::new(gbm, terms.steps()));
+        let payoff = Payoff::new(gbm);
+        let step = Step::new(gbm, terms.steps());
         Barrier { payoff, step, terms, level: ln(terms.level / gbm.spot), is_breached: terms.is_hit_at(gbm.spot) }
     }
 }
 
 impl Engine for Barrier {
     fn evaluate(&mut self, draws: &mut Draws, survivals: &mut [f64]) {
-        let (normals, returns) = (&mut [0.0; LANES][..survivals.len()], &mut [0.0; LANES]);
+        let normals = &mut [0.0; LANES][..survivals.len()];
+        let returns = &mut [0.0; LANES];
         survivals.fill(if self.is_breached { 0.0 } else { 1.0 });
         vectorized!(draws.simd, {
             let Barrier { payoff, step, terms, level, .. } = *self;

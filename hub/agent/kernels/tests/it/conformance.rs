@@ -106,7 +106,8 @@ fn barrier_breached_at_inception_counts_as_hit() {
     let plain = of("european", json!({}));
     assert_eq!(plain["warnings"], Value::Null);
     for (level, direction) in [(110.0, "down"), (100.0, "down"), (90.0, "up"), (100.0, "up")] {
-        let (out, into) = (barrier(level, direction, "out"), barrier(level, direction, "in"));
+        let out = barrier(level, direction, "out");
+        let into = barrier(level, direction, "in");
         assert_eq!((&out["mean"]["value"], &out["stderr"]["value"]), (&json!(0.0), &json!(0.0)));
         assert_eq!(into["mean"], plain["mean"]);
         assert!(into["warnings"][0].as_str().expect("a text").contains("the option is knocked in"), "{into}");

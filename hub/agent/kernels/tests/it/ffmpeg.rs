@@ -44,7 +44,8 @@ impl Job {
     /// Finishes the probe, and returns the bits of the checks that its result fails.
     fn probe(&mut self, outline: &Outline) -> u32 {
         let outline = &Outline { segment_us: outline.segment_us[..outline.segments.len()].into(), ..outline.clone() };
-        let (plan, index) = (self.plan().expect("a plan"), self.blobs.keep(&vec![0; 250 * SEGMENTS_MAX]));
+        let plan = self.plan().expect("a plan");
+        let index = self.blobs.keep(&vec![0; 250 * SEGMENTS_MAX]);
         let result = encode(&ProbeResult { outline: self.blobs.keep(&encode(outline)), index, remuxed: None });
         let bits = Ffmpeg.check_blobs(&self.spec, &plan.body, 0, &result, &self.blobs).expect("readable blobs");
         self.stages.push((plan, vec![result]));
@@ -72,7 +73,9 @@ fn track(role: Role) -> Track {
 }
 
 fn audio(codec: AudioCodec) -> Track {
-    let (channels, sample_rate, seconds) = (8, 96_000, 10_000);
+    let channels = 8;
+    let sample_rate = 96_000;
+    let seconds = 10_000;
     track(Role::Audio(AudioEncoding {
         codec,
         bitrate: None,
@@ -200,7 +203,8 @@ fn a_file_that_is_not_a_video_is_rejected() {
     for container in ["mp4", "mkv"] {
         let mut job = Job::new(json!({"container": container}));
         job.probe(&outline(Vec::new()));
-        let (plan, mut forged) = (job.plan().expect("a plan"), segment(110));
+        let plan = job.plan().expect("a plan");
+        let mut forged = segment(110);
         forged.file.as_mut().expect("a file").blob.digest = job.blobs.keep(&b"not a video".repeat(10));
         assert_eq!(Ffmpeg.check_blobs(&job.spec, &plan.body, 0, &encode(&vec![forged]), &job.blobs), Ok(1 << 4));
     }

@@ -46,7 +46,8 @@ fn encodings_on(
 
 /// Compares encodings with a golden file, which `UPDATE_GOLDEN=1` regenerates.
 fn check(name: &str, found: [String; 5]) {
-    let (found, path) = (found.join("\n") + "\n", format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")));
+    let found = found.join("\n") + "\n";
+    let path = format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &found).expect("write the golden file");
     }

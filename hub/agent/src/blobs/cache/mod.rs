@@ -156,7 +156,8 @@ impl Cache {
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
         let bytes = range.end - range.start;
-        let (mut index, charged) = (self.index(), entry.bytes.min(present * BLOCK_BYTES + bytes));
+        let mut index = self.index();
+        let charged = entry.bytes.min(present * BLOCK_BYTES + bytes);
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
         // The entry has been replaced if its file was deleted.
         if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
@@ -212,7 +213,8 @@ impl Entry {
     }
 
     fn file(&self) -> io::Result<Arc<File>> {
-        let (mut partial, path) = (self.partial(), self.path.with_extension(PARTIAL));
+        let mut partial = self.partial();
+        let path = self.path.with_extension(PARTIAL);
         let Some(partial) = &mut *partial else { return File::open(&self.path).map(Arc::new) };
         if let Some(file) = partial.file.upgrade() {
             return fs::metadata(path).map(|_| file);
@@ -239,7 +241,8 @@ impl Entry {
     /// Returns what to request next in order to have `range`, or `None` if all of it is present.
     pub fn next_download(&self, range: &Range<u64>) -> Option<Range<u64>> {
         let partial = self.partial();
-        let (is_present, wanted) = (&partial.as_ref()?.is_present, blocks(range));
+        let is_present = &partial.as_ref()?.is_present;
+        let wanted = blocks(range);
         let first = wanted.clone().find(|block| !is_present[*block])?;
         let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
         let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();

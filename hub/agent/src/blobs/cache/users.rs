@@ -122,7 +122,8 @@ impl Entry {
     /// Returns whether the blocks that are present can be read, and match the digest.
     fn is_intact(&self, file: &File) -> bool {
         let is_present = self.partial().as_ref().map(|partial| partial.is_present.clone());
-        let (mut hasher, mut buffer) = (blake3::Hasher::new(), Vec::new());
+        let mut hasher = blake3::Hasher::new();
+        let mut buffer = Vec::new();
         let present = (0..self.bytes.div_ceil(BLOCK_BYTES))
             .filter(|block| is_present.as_ref().is_none_or(|blocks| blocks[*block as usize]));
         let mut parts = present.map(|block| block * BLOCK_BYTES..self.bytes.min((block + 1) * BLOCK_BYTES));

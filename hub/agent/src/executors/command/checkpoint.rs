@@ -23,7 +23,8 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
     };
     let mut entries = Vec::new();
     for file in &found {
-        let (mut entry, mut hasher) = (file.entry.clone(), blake3::Hasher::new());
+        let mut entry = file.entry.clone();
+        let mut hasher = blake3::Hasher::new();
         for part in contents(workspace, file) {
             hasher.update(&part?);
         }
@@ -44,7 +45,8 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
 
 fn contents(workspace: &Workspace, file: &Found) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
     disk::split(0..file.entry.bytes()).map(move |part| {
-        let (path, mut bytes) = (file.source.as_deref().unwrap_or_default(), vec![0; (part.end - part.start) as usize]);
+        let path = file.source.as_deref().unwrap_or_default();
+        let mut bytes = vec![0; (part.end - part.start) as usize];
         let read = tree::open_file(workspace.work(), path).and_then(|file| file.read_exact_at(&mut bytes, part.start));
         read.map(|()| bytes).map_err(|error| Fault::new("scratch-unreadable", format!("cannot read `{path}`: {error}")))
     })

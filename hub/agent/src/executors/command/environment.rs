@@ -35,7 +35,8 @@ const INTERPRETER_BYTES_MAX: u64 = 256;
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
 fn heap_sizes(Resources { cores, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
-    let (mib, heap_mib) = (memory_bytes >> 20, (memory_bytes >> 20) * HEAP_PERCENT / 100);
+    let mib = memory_bytes >> 20;
+    let heap_mib = (memory_bytes >> 20) * HEAP_PERCENT / 100;
     // Java 8 has had these flags only since update 191.
     let java = format!(
         "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cores} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"

@@ -80,7 +80,8 @@ impl Commands {
         let loaded = Program::load(slice, blobs)?;
         // Other tasks may have loaded it meanwhile.
         Ok(known().unwrap_or_else(|| {
-            let (program, mut programs) = (Arc::new(loaded), programs());
+            let program = Arc::new(loaded);
+            let mut programs = programs();
             programs.retain(|(_, held)| held.strong_count() > 0);
             programs.push((*slice, Arc::downgrade(&program)));
             program
@@ -166,14 +167,16 @@ impl Executor for Commands {
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
-        let (lease, reserved) = (attempt_of(host)?.lease(), host.resources());
+        let lease = attempt_of(host)?.lease();
+        let reserved = host.resources();
         let program = self.program(&payload.program, host.blobs())?;
-        let (mut invocation, terms) =
-            (program.invocation(payload.task, lease.shard, host.blobs())?, attempt_of(host)?.terms().cloned());
+        let mut invocation = program.invocation(payload.task, lease.shard, host.blobs())?;
+        let terms = attempt_of(host)?.terms().cloned();
         if let Some(checkpoint) = terms.as_ref().and_then(|terms| terms.checkpoint) {
             program.resume(&mut invocation, &checkpoint, host.blobs())?;
         }
-        let (sandboxes, options) = (&self.sandboxes, &program.spec().options);
+        let sandboxes = &self.sandboxes;
+        let options = &program.spec().options;
         sandboxes.check_network(options.network)?;
         let secrets = sandboxes.secrets.select(&options.secrets, attempt_of(host)?)?;
         invocation.env.extend_from_slice(&secrets);
@@ -209,7 +212,8 @@ impl Executor for Commands {
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit);
         attempt_of(host)?.start();
-        let (grace_period, can_checkpoint) = (limits.grace_period, !invocation.checkpoint.is_empty());
+        let grace_period = limits.grace_period;
+        let can_checkpoint = !invocation.checkpoint.is_empty();
         let mut capture =
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
@@ -265,7 +269,8 @@ pub(super) fn masks(secrets: &[(String, String)]) -> [Mask; 2] {
 
 impl Capture<'_> {
     fn append(&mut self, stream: usize, bytes: &[u8], is_last: bool) -> Result<(), Stop> {
-        let (log, mask) = (self.logs.of([Stream::Stdout, Stream::Stderr][stream]), &mut self.masks[stream]);
+        let log = self.logs.of([Stream::Stdout, Stream::Stderr][stream]);
+        let mask = &mut self.masks[stream];
         Ok(if mask.is_empty() { log.append(bytes) } else { log.append(&mask.push(bytes, is_last)) }?)
     }
 
@@ -305,7 +310,8 @@ pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<It
 /// Returns the JSON object in the last line of `stdout`, if there is one.
 fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
     let mut offset = stdout.written().saturating_sub(2 * FIELDS_BYTES_MAX as u64).max(stdout.omitted().end);
-    let (is_cut, mut tail) = (offset > 0, Vec::new());
+    let is_cut = offset > 0;
+    let mut tail = Vec::new();
     while offset < stdout.written() {
         let part = stdout.read(offset)?;
         offset = part.offset + part.bytes.len() as u64;

@@ -49,7 +49,9 @@ pub fn collect(
     if search.folders.len() > TREE_ENTRIES_MAX {
         return Ok((Vec::new(), Some(Outcome::TooManyOutputs)));
     }
-    let (mut outputs, mut tree_bytes, mut total_bytes) = (Vec::new(), 0, 0u64);
+    let mut outputs = Vec::new();
+    let mut tree_bytes = 0;
+    let mut total_bytes = 0u64;
     for (path, kind) in search.matches.clone() {
         let described = search.describe(&path, kind);
         let Some(found) = search.check(described, &path)? else { continue };
@@ -91,7 +93,8 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
 /// # Errors
 /// `scratch-unreadable`.
 pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
-    let (folder, is_kept) = (Arc::new(Mutex::new(workspace)), outputs.len() > OPEN_MAX);
+    let folder = Arc::new(Mutex::new(workspace));
+    let is_kept = outputs.len() > OPEN_MAX;
     let open = |Found { entry, source }| {
         let contents = match (source, entry.bytes()) {
             (Some(path), bytes) if is_kept => Contents::Closed { folder: folder.clone(), path, bytes },
@@ -139,7 +142,8 @@ impl<'a> Search<'a> {
 
     /// Records the matches in a folder, and adds the subfolders that may have more to `pending`.
     fn visit(&mut self, parent: &str, pending: &mut Vec<String>) -> io::Result<()> {
-        let (folder, patterns) = (tree::open_folders(self.workspace.work(), parent)?, self.patterns);
+        let folder = tree::open_folders(self.workspace.work(), parent)?;
+        let patterns = self.patterns;
         let literals = || patterns.iter().filter(|pattern| !pattern.is_glob()).map(Pattern::as_str);
         for name in tree::names(&folder)? {
             let name = name?;

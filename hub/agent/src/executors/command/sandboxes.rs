@@ -92,7 +92,8 @@ impl Sandboxes {
     /// `volume-not-provided`, or see [`Environments::get`].
     pub fn provide(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Provided, Stop> {
         let attempt = super::attempt_of(host)?;
-        let (project, volumes) = (attempt.placement().project, self.volumes.select(&options.volumes, attempt)?);
+        let project = attempt.placement().project;
+        let volumes = self.volumes.select(&options.volumes, attempt)?;
         if options.image.is_some() && !self.sandbox.isolation().has_namespaces() {
             return Err(Stop::failed(
                 "sandbox-unavailable",
@@ -108,7 +109,8 @@ impl Sandboxes {
 
     /// Returns what a task may use whose program has this `name` on the `PATH`.
     pub fn access(&self, name: Option<&str>, devices: Vec<String>, provided: &Provided) -> Access {
-        let (has_gpus, volumes) = (!devices.is_empty(), provided.volumes.iter());
+        let has_gpus = !devices.is_empty();
+        let volumes = provided.volumes.iter();
         let mut access = Access {
             readable: gpus::READABLE.iter().filter(|_| has_gpus).map(PathBuf::from).collect(),
             devices,

@@ -114,14 +114,13 @@ impl Builder {
         let starts = Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
         staging::fetch(&starts, host)?;
         let file = |(path, digest)| Ok(TreeEntry::of_blob(path, digest, host.blobs().bytes(&digest)?).into());
-        let (files, space) = (
-            archives.into_iter().map(file).collect::<Result<Vec<InputFile>, Stop>>()?,
-            InputSpace::new(self.bytes_max),
-        );
+        let files = archives.into_iter().map(file).collect::<Result<Vec<InputFile>, Stop>>()?;
+        let space = InputSpace::new(self.bytes_max);
         space.check(files.iter()).map_err(|_| failed(&self.too_large()))?;
         staging::fetch(files.iter().map(|file| &file.entry), host)?;
         let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: false };
-        let (folder, access) = (self.data.join(disk::SCRATCH_FOLDER), Access { is_installer: true, ..access });
+        let folder = self.data.join(disk::SCRATCH_FOLDER);
+        let access = Access { is_installer: true, ..access };
         let workspace = Workspace::new(&self.sandbox, &folder, &space, limits, access, inputs, host)?;
         let [_, home, tmp] = workspace.directories();
         let mut variables = vec![("HOME".into(), home), ("TMPDIR".into(), tmp)];
@@ -193,7 +192,8 @@ impl Build<'_> {
 
     /// Runs an action that has to succeed.
     pub fn step(&mut self, name: &str, action: Action, host: &mut dyn Host) -> Result<(), Stop> {
-        let ((end, output), memory) = (self.run(action, host)?, self.limits.memory_bytes.unwrap_or(0) >> 20);
+        let (end, output) = self.run(action, host)?;
+        let memory = self.limits.memory_bytes.unwrap_or(0) >> 20;
         Err(failed(&match end {
             End::Exited(0) => return Ok(()),
             End::NotExecuted(errno) => {

@@ -70,7 +70,8 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
 fn package(url: &str) -> Option<(String, String)> {
     let (url, checksum) = url.split_at(url.find('#').unwrap_or(url.len()));
     let mut names = url.rsplit('/');
-    let (file, platform) = (names.next()?.replace("%21", "!").replace("%2B", "+"), names.next()?);
+    let file = names.next()?.replace("%21", "!").replace("%2B", "+");
+    let platform = names.next()?;
     let path = format!("packages/{platform}/{file}");
     check_path(&path).ok().map(|()| (path, checksum.into()))
 }

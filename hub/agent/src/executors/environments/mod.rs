@@ -133,7 +133,8 @@ impl Environments {
         host: &mut dyn Host,
     ) -> Result<Option<Arc<Installed>>, Stop> {
         let Some((format, software)) = options.software() else { return Ok(None) };
-        let (blobs, has_network) = (software.blobs().collect(), options.network);
+        let blobs = software.blobs().collect();
+        let has_network = options.network;
         let installed = match format {
             Format::Image => {
                 self.get((project, Recipe::Image(blobs)), host, |builder, host| image::install(builder, software, host))

@@ -104,8 +104,10 @@ fn each_segment<T: Serialize>(
     if encoder.times.len() as u64 != outline.frame_count() || !segments.iter().all(is_outlined) {
         return Err(Stop::BadPayload);
     }
-    let (scratch, input) = (Scratch::for_shard(host)?, probed.remuxed.unwrap_or(spec.input));
-    let (mut encoded, count) = (Vec::new(), segments.len() as u64);
+    let scratch = Scratch::for_shard(host)?;
+    let input = probed.remuxed.unwrap_or(spec.input);
+    let mut encoded = Vec::new();
+    let count = segments.len() as u64;
     for (done, segment) in (0..).zip(segments) {
         let first = outline.segments[..segment.position].iter().sum::<u32>() as usize;
         let frames = first..first + segment.frame_count as usize;
@@ -161,7 +163,8 @@ impl<'a> Encoder<'a> {
         bitrate: u32,
         host: &mut dyn Host,
     ) -> Result<Attempt, Stop> {
-        let (codec, mut rate) = (self.spec.video.codec, rate.aiming_at(bitrate.into()));
+        let codec = self.spec.video.codec;
+        let mut rate = rate.aiming_at(bitrate.into());
         let wanted = bytes_at(bitrate, self.outline.segment_us[work.segment.position]);
         let mut attempt = match codec {
             // ffmpeg has only one pass for it.
@@ -181,7 +184,8 @@ impl<'a> Encoder<'a> {
             attempt = self.attempt(work, attempt.seek_us, rate, host)?;
         }
         for _ in 0..CORRECTIONS_MAX {
-            let (bytes, aim) = (attempt.written.bytes, u64::from(rate.bitrate.unwrap_or(bitrate)));
+            let bytes = attempt.written.bytes;
+            let aim = u64::from(rate.bitrate.unwrap_or(bitrate));
             rate = rate.aiming_at((aim.saturating_mul(wanted) / bytes.max(1)).clamp(aim / 2, 2 * aim));
             if bytes.abs_diff(wanted) <= wanted / TOLERANCE_DIVISOR || rate.bitrate == Some(aim as u32) {
                 break;
@@ -200,10 +204,12 @@ impl<'a> Encoder<'a> {
     /// The first attempt downloads and decodes as little as possible. If frames are missing, the second has the whole
     /// source and starts earlier, so whatever it lacks is missing from the source.
     fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn Host) -> Result<Attempt, Stop> {
-        let (Work { frames, input, scratch, .. }, index) = (work, &self.source.index);
+        let Work { frames, input, scratch, .. } = work;
+        let index = &self.source.index;
         let from = index.decode_from(&self.times, self.first_filtered(frames));
         let last = self.times[frames.end.min(self.times.len() - 1)];
-        let (seek_us, ranges) = (index.seek_us(from), index.byte_ranges(from, last, host.blobs().bytes(input)?));
+        let seek_us = index.seek_us(from);
+        let ranges = index.byte_ranges(from, last, host.blobs().bytes(input)?);
         match &ranges {
             Some(ranges) => scratch.add_blob_ranges(INPUT, input, ranges, host)?,
             None => scratch.add_blob(INPUT, input, host)?,
@@ -280,7 +286,8 @@ impl<'a> Encoder<'a> {
             ended.map_err(|error| error.into_stop("encode-failed"))?;
             attempt.written = Written::read(SEGMENT, 0, scratch, host)?;
         }
-        let (times, offset) = (&mut attempt.written.times, self.output_time(frames.start));
+        let times = &mut attempt.written.times;
+        let offset = self.output_time(frames.start);
         times.iter_mut().for_each(|time| *time += offset);
         if self.source.index.access == Access::Sequential {
             // The index has no real timestamps, so only the counts can be compared.
@@ -326,7 +333,8 @@ impl<'a> Encoder<'a> {
     }
 
     fn command(&self, frames: &Range<usize>, seek_us: Option<i64>, rate: Rate<'_>, options: &str) -> String {
-        let (Outline { demuxer, origin_us, timescale, tracks, .. }, spec) = (self.outline, self.spec);
+        let Outline { demuxer, origin_us, timescale, tracks, .. } = self.outline;
+        let spec = self.spec;
         let SourceVideo { index, properties, .. } = self.source;
         // The first and the last segment are open-ended.
         let trim = |frames: Range<usize>, factor: i64| {
@@ -339,7 +347,8 @@ impl<'a> Encoder<'a> {
         let mut chain = match spec.video.deinterlace {
             Deinterlace::Off => vec![trim(frames.clone(), 1), properties.conform()],
             mode => {
-                let (mode, (num, den)) = (if mode == Deinterlace::Frame { "frame" } else { "field" }, index.time_base);
+                let mode = if mode == Deinterlace::Frame { "frame" } else { "field" };
+                let (num, den) = index.time_base;
                 let deinterlace = format!("bwdif=mode=send_{mode},settb={num}/{}", 2 * u64::from(den));
                 let with_neighbours = trim(self.first_filtered(frames)..self.times.len(), 1);
                 vec![with_neighbours, properties.conform(), deinterlace, trim(frames.clone(), 2)]

@@ -135,7 +135,8 @@ impl Media {
         let mut counts: BTreeMap<String, u16> = BTreeMap::new();
         for stream in &mut self.streams {
             let count = counts.entry(stream.codec_type.clone()).or_default();
-            (stream.number, *count) = (*count, count.saturating_add(1));
+            stream.number = *count;
+            *count = count.saturating_add(1);
             // ffprobe cannot be told to use another decoder.
             let frames =
                 self.frames.iter_mut().filter(|frame| frame.stream_index == stream.index && frame.pix_fmt == "yuv420p");

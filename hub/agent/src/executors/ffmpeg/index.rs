@@ -118,7 +118,8 @@ impl Index {
     /// Unless `is_exact`, there is no cut long after a keyframe, and a short remainder joins the last segment.
     pub fn segments(&self, length: usize, is_exact: bool) -> Vec<u32> {
         let times = self.times();
-        let (position, preroll) = (|time: i64| times.partition_point(|other| *other < time), self.preroll(&times));
+        let position = |time: i64| times.partition_point(|other| *other < time);
+        let preroll = self.preroll(&times);
         let is_worthwhile =
             |cut: &usize| times.len() - cut > length / 4 && preroll(*cut) <= PREROLL_SEGMENTS_MAX * length;
         let candidates = (length..times.len()).step_by(length).filter(|_| self.access != Access::Sequential);
@@ -186,7 +187,8 @@ impl Index {
             Some(start.min(bytes)..end.min(bytes))
         };
         let count = self.entries.len();
-        let (head, all) = (span(&self.entries[..count.min(2)])?, span(&self.entries)?);
+        let head = span(&self.entries[..count.min(2)])?;
+        let all = span(&self.entries)?;
         let own = span(self.entries.get(from.unwrap_or(0)..count.min(to))?)?;
         // The container's tables are before or after the packets.
         Some(vec![

@@ -63,8 +63,11 @@ fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
 
 /// Compares the video streams and their first frames.
 pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spec, findings: &mut Findings) {
-    let (video, before, after) = (&spec.video, source.1, output.1);
-    let (from, to) = (before.pix_fmt.as_str(), after.pix_fmt.as_str());
+    let video = &spec.video;
+    let before = source.1;
+    let after = output.1;
+    let from = before.pix_fmt.as_str();
+    let to = after.pix_fmt.as_str();
     let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
     // The scaler converts the samples to limited range, so the output is right without the flag.
     let is_scaled = (video.width.or(video.height).is_some() || video.scaled_sizes().next().is_some())
@@ -79,7 +82,8 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     ];
     let colour = colour.into_iter().filter(|(is_lost, _)| *is_lost).map(|(_, name)| name);
     for name in side_data.map(|(_, name)| *name).chain(colour) {
-        let (codec, container) = (video.codec.name(), spec.container.name());
+        let codec = video.codec.name();
+        let container = spec.container.name();
         findings.warn(format!(
             "the output lacks the source's {name}, which ffmpeg does not write for `{codec}` in `{container}`"
         ));

@@ -45,7 +45,8 @@ pub fn run(
     let mut options = if spec.container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
     if let Some((start_us, duration_us)) = outline.last_frame_us {
         // The margin covers rounding to milliseconds.
-        let (from, duration) = (start_us as f64 / 1e6 - 0.001, duration_us as f64 / 1e6);
+        let from = start_us as f64 / 1e6 - 0.001;
+        let duration = duration_us as f64 / 1e6;
         options += &format!(
             " -bsf:{video} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
         );
@@ -76,7 +77,8 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
         let detail = format!("the output has {} frames, but {expected} were encoded", times.len());
         return Err(Stop::failed("output-mismatch", detail));
     };
-    let (shift, tolerance) = (first - first_pts(&files[0]), u64::from(timescale >= ROUNDED_TIMESCALE_MIN));
+    let shift = first - first_pts(&files[0]);
+    let tolerance = u64::from(timescale >= ROUNDED_TIMESCALE_MIN);
     let mut rest = times;
     for (position, file) in files.iter().enumerate() {
         let own;
@@ -135,7 +137,8 @@ impl Muxer<'_> {
                 None => format!("file {name}\n"),
             });
         scratch.write(LIST, entries.map(|entry| Ok(entry.into_bytes())))?;
-        let (mut extracted, mut attached) = (String::new(), String::new());
+        let mut extracted = String::new();
+        let mut attached = String::new();
         let covers = self.tracks.iter().filter(|track| self.is_attached(track));
         for (number, (position, cover)) in (self.mapped().count()..).zip(covers).enumerate() {
             let (extension, subtype) = match cover.codec.as_str() {
@@ -169,7 +172,8 @@ impl Muxer<'_> {
     /// Each track reads the source separately. If they shared an input, the search for a sparse track's next packet
     /// would push the others far ahead of the video, and the output would be badly interleaved.
     fn streams(&self) -> (usize, String) {
-        let (mut input_count, mut args) = (0, String::new());
+        let mut input_count = 0;
+        let mut args = String::new();
         for (position, Track { stream, role, .. }) in self.mapped().enumerate() {
             let has_packets = !matches!(role, Role::Video(_) | Role::Attachment);
             input_count += usize::from(has_packets);

@@ -67,7 +67,8 @@ impl StreamPackets {
         self.duration_us = self.duration_us.saturating_add(duration);
         let Some(time) = packet.dts.or(packet.pts).map(us) else { return };
         let (start, latest, latest_duration) = self.seen_us.unwrap_or((time, time, 0));
-        let (step, lead) = (time - latest, packet.pts.map_or(0, |pts| us(pts) - time));
+        let step = time - latest;
+        let lead = packet.pts.map_or(0, |pts| us(pts) - time);
         // A PTS far from its DTS is corrupt.
         if step - latest_duration > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
             self.jumps.add(latest - start);
@@ -123,9 +124,14 @@ impl Listing {
 fn parse(line: &str) -> Option<(u16, Packet)> {
     let mut fields = line.split(',');
     let stream = fields.next()?.parse().ok()?;
-    let (pts, dts, duration) = (timestamp(fields.next()?), timestamp(fields.next()?), timestamp(fields.next()?));
-    let (bytes, offset, flags) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok(), fields.next()?);
-    let (is_key, is_discarded) = (flags.starts_with('K'), flags.contains('D'));
+    let pts = timestamp(fields.next()?);
+    let dts = timestamp(fields.next()?);
+    let duration = timestamp(fields.next()?);
+    let bytes = fields.next()?.parse().ok()?;
+    let offset = fields.next()?.parse().ok();
+    let flags = fields.next()?;
+    let is_key = flags.starts_with('K');
+    let is_discarded = flags.contains('D');
     Some((stream, Packet { pts, dts, duration: duration.unwrap_or(0).max(0), offset, bytes, is_key, is_discarded }))
 }
 

@@ -38,7 +38,8 @@ const UNSUPPORTED: [&str; 4] =
 /// # Errors
 /// Fails if ffmpeg rejects the source or the spec, or if the source has defects and the job is `strict`.
 pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let (scratch, mut findings) = (Scratch::for_shard(host)?, Findings::new(spec.strict));
+    let scratch = Scratch::for_shard(host)?;
+    let mut findings = Findings::new(spec.strict);
     scratch.add_blob(INPUT, &spec.input, host)?;
     host.progress(200, 1000)?;
     let mut source = Source::read(&scratch, host)?;
@@ -54,7 +55,8 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     }
     host.progress(600, 1000)?;
 
-    let (stream, demuxer) = (source.video()?, source.media.demuxer());
+    let stream = source.video()?;
+    let demuxer = source.media.demuxer();
     let packets = &source.listing.of(stream).video;
     let index = Index::new(packets, stream, demuxer);
     let times = index.times();
@@ -124,7 +126,8 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let aspect = ratio(&output_stream.sample_aspect_ratio).unwrap_or((0, 1));
     video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
     video.properties.is_from_rgb = losses::is_rgb(&frame.pix_fmt) && output_frame.pix_fmt.starts_with("yuv");
-    (outline.tracks, outline.output) = (tracks, format_of(output_frame));
+    outline.tracks = tracks;
+    outline.output = format_of(output_frame);
     outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
     let start_us =
         |frame: usize| times.get(frame).map_or(outline.duration_us, |time| video.index.us(time - first).unsigned_abs());
@@ -137,7 +140,8 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
         return Err(Stop::failed("unsupported-input", "the frame size, duration or packet count exceeds its limit"));
     }
     host.progress(900, 1000)?;
-    let (outline, index) = (host.put(&encoding::encode(&outline))?, host.put(&encoding::encode(&video))?);
+    let outline = host.put(&encoding::encode(&outline))?;
+    let index = host.put(&encoding::encode(&video))?;
     Ok(encoding::encode(&ProbeResult { outline, index, remuxed }))
 }
 
@@ -281,7 +285,8 @@ fn mux_trial(
 
 /// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.
 fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
-    let (video, least) = (&spec.video, frames.div_ceil(SEGMENTS_MAX as u64));
+    let video = &spec.video;
+    let least = frames.div_ceil(SEGMENTS_MAX as u64);
     let length = match video.cell_frames.map(u64::from) {
         Some(length) if length < least => {
             findings.warn(format!("`video.cell_frames` was raised to {least}, for at most {SEGMENTS_MAX} segments"));

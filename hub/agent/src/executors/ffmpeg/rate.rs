@@ -20,7 +20,8 @@ pub struct Rate<'a> {
 impl<'a> Rate<'a> {
     /// Returns the spec's settings, for a single pass.
     pub fn of(Video { codec, args, .. }: &'a Video, outline: &Outline) -> Rate<'a> {
-        let (preset, buffer) = (args.preset.as_ref().map_or("", Word::as_str), Buffer::of(args, outline));
+        let preset = args.preset.as_ref().map_or("", Word::as_str);
+        let buffer = Buffer::of(args, outline);
         let rate = Rate { codec: *codec, preset, crf: args.crf, bitrate: None, buffer, pass: None };
         args.bitrate.map_or(rate, |bitrate| rate.aiming_at(bitrate.into()))
     }

@@ -9,14 +9,16 @@ pub const TICKS_MAX: i64 = (1 << 61) - 1;
 
 /// Converts ticks to another time base, up to [`TICKS_MAX`]. As in ffmpeg, ties round away from zero.
 pub fn rescale(ticks: i64, from: TimeBase, to: TimeBase) -> i64 {
-    let (num, den) = (u128::from(from.0) * u128::from(to.1), (u128::from(from.1) * u128::from(to.0)).max(1));
+    let num = u128::from(from.0) * u128::from(to.1);
+    let den = (u128::from(from.1) * u128::from(to.0)).max(1);
     let magnitude = (u128::from(ticks.unsigned_abs()) * num + den / 2) / den;
     ticks.signum() * magnitude.min(TICKS_MAX as u128) as i64
 }
 
 /// Formats microseconds as seconds, for a command line or a message.
 pub fn seconds(us: i64) -> String {
-    let (sign, us) = (if us < 0 { "-" } else { "" }, us.unsigned_abs());
+    let sign = if us < 0 { "-" } else { "" };
+    let us = us.unsigned_abs();
     format!("{sign}{}.{:06}", us / 1_000_000, us % 1_000_000)
 }
 

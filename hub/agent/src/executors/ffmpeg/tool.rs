@@ -218,7 +218,8 @@ pub fn version_text(folder: &Path) -> Option<&'static str> {
     static TEXT: OnceLock<Option<String>> = OnceLock::new();
     runner::sandbox(folder).ok()?;
     let ask = |tool: &str| -> Result<String, Stop> {
-        let (scratch, limits) = (Scratch::new(folder)?, Limits::new(Resources::NONE, VERSION_TIME_MAX));
+        let scratch = Scratch::new(folder)?;
+        let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
         run(tool, "-version", &scratch, limits, &mut || Ok(()))?.map_err(|error| error.into_stop("ffmpeg-missing"))?;
         Ok(scratch.text(STDOUT)?)
     };

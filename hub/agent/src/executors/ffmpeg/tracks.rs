@@ -83,7 +83,8 @@ pub fn wanted<'a>(
     // The audio tracks keep their places among the streams, but follow the order in the spec.
     let mut audio: Vec<&Stream> = streams.iter().filter(|stream| stream.codec_type == "audio").collect();
     audio.sort_by_key(|stream| listed(stream));
-    let (mut audio, mut wanted) = (audio.into_iter(), Vec::new());
+    let mut audio = audio.into_iter();
+    let mut wanted = Vec::new();
     for mut stream in streams {
         let roles = match stream.codec_type.as_str() {
             _ if stream.index == video.index => {
@@ -129,7 +130,8 @@ fn encoding(
     spec: &Spec,
     listing: &Listing,
 ) -> AudioEncoding {
-    let (packets, channels) = (listing.of(stream), stream.channels.min(u8::MAX.into()) as u8);
+    let packets = listing.of(stream);
+    let channels = stream.channels.min(u8::MAX.into()) as u8;
     let downmix = spec.downmix.map(|downmix| if downmix == Downmix::Mono { 1 } else { 2 });
     let downmix = downmix.filter(|count| *count < channels && codec != AudioCodec::Copy);
     AudioEncoding {
@@ -178,7 +180,8 @@ pub fn negotiate(
                 }
             }
             let Some(error) = error else { continue };
-            let (label, container) = (wanted.stream.label(), spec.container.name());
+            let label = wanted.stream.label();
+            let container = spec.container.name();
             if wanted.is_required {
                 let detail = format!("ffmpeg cannot write {label} to `{container}` as requested: {error}");
                 return Err(Stop::failed("unsupported-codec", detail));

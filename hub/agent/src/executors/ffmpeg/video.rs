@@ -81,7 +81,8 @@ impl Properties {
 
     /// Returns encoder options for reproducible, joinable segments: one thread, closed GOPs and constant headers.
     pub fn encoder(&self, spec: &Spec, rate: Rate<'_>) -> String {
-        let (codec, args) = (spec.video.codec, &spec.video.args);
+        let codec = spec.video.codec;
+        let args = &spec.video.args;
         let preset = rate.preset;
         let if_lossless = |option| if args.lossless { option } else { "" };
         let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact", codec.name())];

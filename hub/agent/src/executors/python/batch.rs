@@ -152,7 +152,8 @@ impl<'a> Batch<'a> {
         }
         process.worker.flush(&mut self.capture)?;
         self.capture.finish()?;
-        (self.usage, self.duration) = (process.worker.take_usage(), duration);
+        self.usage = process.worker.take_usage();
+        self.duration = duration;
         let is_reusable = served.is_ok();
         if let Err(interruption) = served {
             let (outcome, detail) = self.explain(interruption, &process, self.usage)?;
@@ -178,7 +179,8 @@ impl<'a> Batch<'a> {
 
     /// Attaches the outputs of the only call. Returns `false` if it may have left some for the next call to find.
     fn collect(&mut self, process: &mut Process) -> Result<bool, Stop> {
-        let (workspace, required) = (&process.worker.workspace, &self.patterns[..self.spec.outputs.len()]);
+        let workspace = &process.worker.workspace;
+        let required = &self.patterns[..self.spec.outputs.len()];
         let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
         process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
         // Sparse files and links take more room as copies.
@@ -229,7 +231,8 @@ impl<'a> Batch<'a> {
         }
         self.calls.truncate((self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls) as usize);
         let [.., scratch] = process.worker.workspace.directories();
-        let (job, calls) = (Some((self.lease.job, self.payload.spec)), &self.calls);
+        let job = Some((self.lease.job, self.payload.spec));
+        let calls = &self.calls;
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
             memory_bytes: self.capture.host.resources().memory_bytes,
@@ -243,7 +246,8 @@ impl<'a> Batch<'a> {
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
             seeds: (self.lease.shard..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
         };
-        let (first, end) = (calls[0].pickle.start, calls[calls.len() - 1].pickle.end);
+        let first = calls[0].pickle.start;
+        let end = calls[calls.len() - 1].pickle.end;
         let mut items =
             end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
         if let Some(items) = &mut items {
@@ -273,8 +277,8 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
-        let (mut deadline, mut note) =
-            (Instant::now() + Duration::from_millis(self.spec.options.time_limit.0), Vec::new());
+        let mut deadline = Instant::now() + Duration::from_millis(self.spec.options.time_limit.0);
+        let mut note = Vec::new();
         let (status, mut bytes) = loop {
             let (tag, bytes) = process.header(deadline, &mut self.capture)?;
             match tag {

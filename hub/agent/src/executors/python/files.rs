@@ -44,9 +44,11 @@ pub fn copy(
 ) -> Result<Result<Vec<OutputFile>, Outcome>, Stop> {
     let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the call's output files", &error);
     let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;
-    let (folder, mut files) = (Arc::new(folder), Vec::new());
+    let folder = Arc::new(folder);
+    let mut files = Vec::new();
     for Found { entry, source } in found {
-        let (path, bytes) = (files.len().to_string(), entry.bytes());
+        let path = files.len().to_string();
+        let bytes = entry.bytes();
         let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;
         let original = source.and_then(|source| tree::open_file(workspace.work(), &source).ok());
         for part in disk::split(0..bytes) {

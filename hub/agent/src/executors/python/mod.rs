@@ -60,7 +60,8 @@ impl Calls {
         if let Some((_, spec)) = specs().iter().rfind(|(digest, _)| *digest == payload.spec) {
             return Ok(spec.clone());
         }
-        let (spec, mut specs) = (Arc::new(payload.load_spec(blobs)?), specs());
+        let spec = Arc::new(payload.load_spec(blobs)?);
+        let mut specs = specs();
         if specs.len() == SPECS_MAX {
             specs.pop_front();
         }
@@ -76,7 +77,8 @@ impl Calls {
         secrets: Vec<(String, String)>,
         capture: &mut Capture<'_>,
     ) -> Result<Process, Stop> {
-        let (Purpose { placement, reserved, spec, .. }, sandboxes) = (purpose, &self.sandboxes);
+        let Purpose { placement, reserved, spec, .. } = purpose;
+        let sandboxes = &self.sandboxes;
         self.warm.shrink_to(placement.room);
         let gpus = sandboxes.gpus.assign(reserved.gpus)?;
         let provided = sandboxes.provide(&spec.options, capture.host)?;
@@ -143,7 +145,8 @@ impl Executor for Calls {
         let spec = self.spec(&payload, host.blobs())?;
         self.sandboxes.check_network(spec.options.network)?;
         let attempt = attempt_of(host)?;
-        let (lease, logs) = (attempt.lease(), attempt.capture(spec.options.log_limit));
+        let lease = attempt.lease();
+        let logs = attempt.capture(spec.options.log_limit);
         let secrets = self.sandboxes.secrets.select(&spec.options.secrets, attempt)?;
         let purpose = Purpose {
             placement: attempt.placement(),

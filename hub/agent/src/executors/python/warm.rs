@@ -37,7 +37,8 @@ impl Purpose {
         let owner = |purpose: &Purpose| {
             (purpose.placement.incarnation, purpose.placement.project, purpose.submitter, purpose.reserved)
         };
-        let (a, b) = (&self.spec, &other.spec);
+        let a = &self.spec;
+        let b = &other.spec;
         owner(self) == owner(other)
             && (a.options.software(), &a.options.volumes) == (b.options.software(), &b.options.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)

@@ -46,7 +46,8 @@ pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
 
 /// Enters a user namespace with unchanged IDs, and lets child processes inherit the rights to set up other namespaces.
 fn enter_user_namespace() -> io::Result<()> {
-    let (user, group) = (process::geteuid().as_raw(), process::getegid().as_raw());
+    let user = process::geteuid().as_raw();
+    let group = process::getegid().as_raw();
     unshare(UnshareFlags::NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
@@ -141,8 +142,10 @@ pub fn is_clean(profile: &Profile) -> bool {
 /// Enters a network namespace that has only a loopback interface, and brings that up. Source: rtnetlink(7).
 fn enter_private_network() -> io::Result<()> {
     unshare(UnshareFlags::NEWNET)?;
-    let (loopback_index, up) = (1u32.to_ne_bytes(), (libc::IFF_UP as u32).to_ne_bytes());
-    let (kind, flags) = (libc::RTM_NEWLINK.to_ne_bytes(), (libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    let loopback_index = 1u32.to_ne_bytes();
+    let up = (libc::IFF_UP as u32).to_ne_bytes();
+    let kind = libc::RTM_NEWLINK.to_ne_bytes();
+    let flags = (libc::NLM_F_REQUEST as u16).to_ne_bytes();
     // A `nlmsghdr` and an `ifinfomsg`, of 16 bytes each.
     let request: [&[u8]; 8] = [&32u32.to_ne_bytes(), &kind, &flags, &[0; 8], &[0; 4], &loopback_index, &up, &up];
     rustix::io::write(rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?, &request.concat())?;
@@ -155,7 +158,8 @@ fn devices(profile: &Profile) -> impl Iterator<Item = &str> {
 }
 
 fn become_nobody() -> rustix::io::Result<()> {
-    let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    let user = Uid::from_raw(NOBODY);
+    let group = Gid::from_raw(NOBODY);
     thread::set_thread_groups(&[])?;
     thread::set_thread_res_gid(group, group, group)?;
     thread::set_thread_res_uid(user, user, user)

@@ -102,7 +102,9 @@ fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
     let device = into.metadata()?.dev();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let (source, target, kind) = (entry.path(), into.join(entry.file_name()), entry.file_type()?);
+        let source = entry.path();
+        let target = into.join(entry.file_name());
+        let kind = entry.file_type()?;
         match target.symlink_metadata() {
             Ok(own) if own.is_dir() && own.dev() == device && kind.is_dir() => add_image(&source, &target)?,
             Ok(_) => {}

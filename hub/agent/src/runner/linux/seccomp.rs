@@ -94,8 +94,9 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     let new_user = libc::CLONE_NEWUSER as u64;
     let mut rules = always(DENIED);
     // A thread with descriptors of its own would hide them from the supervisor.
-    let (thread, files, unshare) =
-        (libc::CLONE_THREAD as u64, libc::CLONE_FILES as u64, libc::CLOSE_RANGE_UNSHARE.into());
+    let thread = libc::CLONE_THREAD as u64;
+    let files = libc::CLONE_FILES as u64;
+    let unshare = libc::CLOSE_RANGE_UNSHARE.into();
     rules.insert(
         libc::SYS_clone,
         vec![when(0, MaskedEq(new_user), new_user)?, when(0, MaskedEq(thread | files), thread)?],

@@ -92,7 +92,9 @@ impl Finished {
             uploaded => return uploaded,
         };
         // The logs may still fit.
-        (self.outputs, self.value, self.result) = (Vec::new(), None, not_stored(self.result, refusal));
+        self.outputs = Vec::new();
+        self.value = None;
+        self.result = not_stored(self.result, refusal);
         match self.upload_all() {
             Err(fault) if is_refusal(&fault) => Ok(self.result.encode()),
             uploaded => uploaded,
@@ -101,7 +103,10 @@ impl Finished {
 
     fn upload_all(&mut self) -> Result<Vec<u8>, Fault> {
         let large_bytes = if self.outputs.len() > FEW_FILES_MAX { LARGE_AMONG_MANY_BYTES_MIN } else { LARGE_BYTES_MIN };
-        let (mut pieces, mut pack, mut pack_bytes, mut uploaded) = (self.pieces(), Vec::new(), 0, BTreeSet::new());
+        let mut pieces = self.pieces();
+        let mut pack = Vec::new();
+        let mut pack_bytes = 0;
+        let mut uploaded = BTreeSet::new();
         for piece in &mut pieces {
             if piece.bytes() >= large_bytes {
                 self.store(vec![piece], &mut uploaded)?;
@@ -155,7 +160,8 @@ impl Finished {
         let mut places = places.into_iter();
         let mut next = || places.next().expect("every piece has a place");
         [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
-            let ((_, kept), omitted) = (next(), log.omitted());
+            let (_, kept) = next();
+            let omitted = log.omitted();
             (log.written() > 0).then_some(command::Log {
                 kept,
                 omitted_at: omitted.start,
@@ -180,11 +186,13 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     members.sort_unstable_by_key(|member| member.lease);
     let (cancelled, members): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.blobs.is_cancelled());
     let bytes = members.iter().map(|member| member.bytes.as_slice()).collect::<Vec<_>>().concat();
-    let (digest, pack) = (Digest::of(&bytes), Upload::Memory(bytes.into()));
+    let digest = Digest::of(&bytes);
+    let pack = Upload::Memory(bytes.into());
     // Any member's lease will do, so one that ends meanwhile does not take the other results with it.
     let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
     let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: Stop::CANCELLED, .. })));
-    let (is_shared, mut offset) = (members.len() > 1, 0);
+    let is_shared = members.len() > 1;
+    let mut offset = 0;
     let results = members.into_iter().map(|mut member| match stored.clone() {
         Some(Ok(())) => {
             place(&mut member.result, digest, offset);

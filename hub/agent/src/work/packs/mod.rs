@@ -57,7 +57,8 @@ impl Waiting {
 
 impl Packs {
     pub fn add(&mut self, member: Member) {
-        let (waiting, due) = (self.jobs.entry(member.lease.job).or_default(), member.started + WAIT);
+        let waiting = self.jobs.entry(member.lease.job).or_default();
+        let due = member.started + WAIT;
         waiting.due = Some(waiting.due.map_or(due, |earlier| earlier.min(due)));
         waiting.bytes += member.bytes.len();
         waiting.members.push(member);
@@ -74,14 +75,16 @@ impl Packs {
             let is_ready = |due| due <= now || waiting.bytes >= FULL_BYTES || !has_more(**job);
             waiting.start_time(now) == Some(now) && waiting.due.is_some_and(is_ready)
         })?;
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < waiting.members.len() && bytes < FULL_BYTES {
             bytes += waiting.members[count].bytes.len();
             count += 1;
         }
         let members = waiting.members.drain(..count).collect();
         waiting.due = waiting.due.filter(|_| !waiting.members.is_empty());
-        (waiting.bytes, waiting.started) = (waiting.bytes - bytes, Some(now));
+        waiting.bytes -= bytes;
+        waiting.started = Some(now);
         waiting.upload_count += 1;
         Some((*job, members))
     }

@@ -60,7 +60,8 @@ fn small_tasks_share_one_blob_and_empty_ones_need_none() {
 #[test]
 fn large_file_is_a_blob_of_its_own() {
     let rig = Rig::empty();
-    let (printed, large) = ([vec![b'a'; 200_000], vec![b'z'; 200_000]].concat(), vec![7; (1 << 20) + 1]);
+    let printed = [vec![b'a'; 200_000], vec![b'z'; 200_000]].concat();
+    let large = vec![7; (1 << 20) + 1];
     let task = finished(rig.shard(), 0, &printed, &[b"before", &large, b"after"]).expect("it has files");
     assert!(!task.is_small());
     let result = task.upload_alone().expect("stored");
@@ -81,7 +82,8 @@ fn value_follows_the_logs_or_is_a_blob_of_its_own() {
         Finished::of(&attempt, &result, Instant::now()).expect("it is a task").expect("it has a value")
     };
     for (bytes, blobs) in [(300, 1), (300 << 10, 1), (1 << 20, 2)] {
-        let (rig, value) = (Rig::empty(), vec![7; bytes]);
+        let rig = Rig::empty();
+        let value = vec![7; bytes];
         let result = match task(&rig, &value) {
             task if task.is_small() => upload(vec![task.into_member().expect("read it")]).remove(0).1.expect("stored"),
             task => task.upload_alone().expect("stored"),
@@ -92,7 +94,8 @@ fn value_follows_the_logs_or_is_a_blob_of_its_own() {
 
 #[test]
 fn identical_large_files_do_not_share_a_blob() {
-    let (rig, large) = (Rig::empty(), vec![7; 1 << 20]);
+    let rig = Rig::empty();
+    let large = vec![7; 1 << 20];
     // The halves make a pack that is identical too.
     let (first, second) = large.split_at(large.len() / 2);
     let files: [&[u8]; 4] = [first, second, &large, &large];
@@ -105,7 +108,8 @@ fn identical_large_files_do_not_share_a_blob() {
 
 #[test]
 fn pack_moves_to_another_lease_if_its_own_ends_during_the_upload() {
-    let (rig, (stalled, connections)) = (Rig::empty(), Rig::stalled());
+    let rig = Rig::empty();
+    let (stalled, connections) = Rig::stalled();
     let cancelled = Arc::new(AtomicBool::new(false));
     let first = member(stalled.shard().cancelled_by(cancelled.clone()), 0, b"lost", &[]);
     let gone = member(rig.shard().cancelled_by(Arc::new(true.into())), 2, b"unwanted", &[]);
@@ -120,7 +124,8 @@ fn pack_moves_to_another_lease_if_its_own_ends_during_the_upload() {
 
 #[test]
 fn pack_is_ready_when_it_is_due_or_full_or_complete() {
-    let (rig, mut packs) = (Rig::empty(), Packs::default());
+    let rig = Rig::empty();
+    let mut packs = Packs::default();
     let take = |packs: &mut Packs, now, has_more| packs.take_ready(now, |_| has_more).map(|(_, pack)| pack.len());
     let first = member(rig.shard(), 0, b"x", &[]);
     let started = first.started;

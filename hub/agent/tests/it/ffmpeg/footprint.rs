@@ -62,14 +62,16 @@ impl Host for Watcher<'_> {
 
 /// Runs a job with one segment per shard. Returns its document or failure, and the footprint of each shard.
 fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u8>, &'static str>, Vec<Footprint>) {
-    let (blobs, footprints) = (MemoryBlobs::default(), RefCell::new(Vec::new()));
+    let blobs = MemoryBlobs::default();
+    let footprints = RefCell::new(Vec::new());
     let source = blobs.keep(source);
     let run = |payload: &[u8], host: &mut dyn Host| {
         let reserved =
             Resources { memory_bytes: memory_bytes.unwrap_or(host.resources().memory_bytes), ..host.resources() };
         let mut watcher = Watcher { host, reserved, source, source_bytes_read: Cell::new(0), permille: 0 };
         let result = ffmpeg::run(payload, &mut watcher);
-        let (source_bytes_read, permille) = (watcher.source_bytes_read.get(), watcher.permille);
+        let source_bytes_read = watcher.source_bytes_read.get();
+        let permille = watcher.permille;
         footprints.borrow_mut().push(Footprint { reserved, source_bytes_read, permille });
         result
     };

@@ -41,7 +41,8 @@ impl MediaDir {
         let list = String::from_utf8(self.read("list")).expect("UTF-8");
         let base = list.lines().find_map(|l| l.strip_prefix("#tb 0: ")).expect("a time base");
         let (num, den) = base.split_once('/').expect("a ratio");
-        let (num, den): (i128, i128) = (num.parse().expect("a number"), den.parse().expect("a number"));
+        let num: i128 = num.parse().expect("a number");
+        let den: i128 = den.parse().expect("a number");
         let lines = list.lines().filter(|l| !l.starts_with('#'));
         let read = |line: &str| {
             let fields: Vec<&str> = line.split(',').map(str::trim).collect();

@@ -49,8 +49,8 @@ fn timestamps_and_audio_are_those_of_a_single_run_in_every_codec_and_container()
         let spec = json!({"video": {"codec": codec, "args": {"preset": preset}, "cell_frames": 46},
             "audio": [{"track": 0, "codec": audio}], "container": container});
         assert_eq!(transcode(&dir, "source.mp4", spec, &[None]).get("warnings"), None, "{codec}");
-        let (single, option) =
-            (format!("single.{container}"), if codec == "libvpx-vp9" { "-cpu-used" } else { "-preset" });
+        let single = format!("single.{container}");
+        let option = if codec == "libvpx-vp9" { "-cpu-used" } else { "-preset" };
         dir.ffmpeg(&format!("-i source.mp4 -c:v {codec} {option} {preset} -c:a {audio} -flags:a +bitexact {single}"));
         assert_eq!(times(&dir, "out"), times(&dir, &single), "{codec} in {container}");
         assert_eq!(dir.samples("out", 0), dir.samples(&single, 0), "{codec} in {container}");
@@ -119,7 +119,8 @@ fn default_segments_do_not_bloat_slides() {
     dir.ffmpeg("-f lavfi -i smptehdbars=s=160x90:r=10:d=50 -vf noise=alls=30:allf=u -preset ultrafast -crf 18 -g 20 source.mp4");
     dir.ffmpeg("-i source.mp4 single.mp4");
     transcode(&dir, "source.mp4", json!({}), &[None]);
-    let (bytes, single) = (dir.read("out").len(), dir.read("single.mp4").len());
+    let bytes = dir.read("out").len();
+    let single = dir.read("single.mp4").len();
     assert!(bytes * 10 <= single * 11, "{bytes} bytes, but a single run has {single}");
 }
 

@@ -163,7 +163,8 @@ fn unsupported_channel_layouts_are_mixed_like_ffmpeg() {
 #[test]
 fn leading_cover_art_is_not_selected_as_the_video() {
     let Some(dir) = MediaDir::open() else { return };
-    let (cover, video) = ("-f lavfi -i color=s=128x128:r=1:d=1", "-f lavfi -i testsrc2=s=64x48:r=10:d=1");
+    let cover = "-f lavfi -i color=s=128x128:r=1:d=1";
+    let video = "-f lavfi -i testsrc2=s=64x48:r=10:d=1";
     dir.ffmpeg(&format!("{cover} {video} -map 0 -map 1 -c:v ffv1 covered.mkv"));
     assert_eq!(transcode(&dir, "covered.mkv", spec(EXACT, "mov"), &[None])["frames"], 10);
 }

@@ -100,7 +100,8 @@ fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
         dir.ffmpeg(&format!("-i {name} -pix_fmt rgb24 -f md5 sum"));
         dir.read("sum")
     };
-    let (ffv1, x264) = (json!({"codec": "ffv1"}), json!({"args": {"lossless": true}}));
+    let ffv1 = json!({"codec": "ffv1"});
+    let x264 = json!({"args": {"lossless": true}});
     let cases =
         [("full.mp4", &ffv1, true), ("rgb.mov", &x264, false), ("rgb.mov", &ffv1, true), ("jpeg.avi", &ffv1, false)];
     for (source, video, must_be_exact) in cases.into_iter().take(if is_full() { 4 } else { 2 }) {

@@ -22,7 +22,8 @@ fn a_script_reads_its_inputs_and_returns_its_outputs() {
     for sandbox in &*SANDBOXES {
         let job = Job::new(sandbox, spec.clone(), &inputs);
         for (task, word) in [(0, "one"), (1, "two")] {
-            let (ended, level) = (job.run(task), sandbox.isolation());
+            let ended = job.run(task);
+            let level = sandbox.isolation();
             assert_eq!((&ended.result.outcome, &*ended.stderr), (&Outcome::Exited(0), "warning\n"), "{level:?}");
             assert_eq!(ended.result.fields.as_deref(), Some(r#"{"score": 3}"#), "{level:?}");
             let list = format!("plots/list=data/{}.own data/deep/a.csv data/joined.csv", task + 1);
@@ -61,7 +62,8 @@ fn no_process_survives_its_task() {
         "exec 3< <(setsid sh -c 'echo; exec sleep {marker}'); read <&3; [ {{n}} = 0 ] || {{ echo waiting; read <&3; }}"
     );
     for sandbox in &*SANDBOXES {
-        let (job, level) = (Job::new(sandbox, script(&text), &[]), sandbox.isolation());
+        let job = Job::new(sandbox, script(&text), &[]);
+        let level = sandbox.isolation();
         assert_eq!((job.run(0).result.outcome, sleepers(&marker)), (Outcome::Exited(0), vec![]), "{level:?}");
         let cancelled = job.try_run(1, &|printed| printed == "waiting\n" && sleepers(&marker).len() == 1);
         assert_eq!((cancelled.err(), sleepers(&marker)), (Some(Stop::Cancelled), vec![]), "{level:?}");
@@ -74,7 +76,8 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
         3) exec cat /dev/zero > $TMPDIR/big;; 4) touch a out.txt;; 5) mkfifo out;; *) echo fine > out;; esac";
     for sandbox in &*SANDBOXES {
         let mut job = Job::new(sandbox, with(script(text), "outputs", json!(["out"])), &[]);
-        (job.resources.memory_bytes, job.resources.scratch_bytes) = (32 << 20, 4 << 20);
+        job.resources.memory_bytes = 32 << 20;
+        job.resources.scratch_bytes = 4 << 20;
         let ended = [0, 1, 2, 3, 4, 5, 6].map(|task| job.run(task));
         let expected = [
             Outcome::Exited(3),
@@ -94,7 +97,8 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
 
 #[test]
 fn inputs_must_fit_into_the_agents_scratch_space() {
-    let (small, large) = ("x".repeat(500 << 10), "x".repeat(800 << 10));
+    let small = "x".repeat(500 << 10);
+    let large = "x".repeat(800 << 10);
     let spec = json!({"argv": ["sh", "-c", "echo started; [ {task} != 2 ] || sleep 1000"], "task_inputs": ["{f}"],
         "each": [{"name": "f", "values": ["large.own", "small.own", "small.own"]}]});
     let inputs = [("small.own", &*small), ("large.own", &*large)];

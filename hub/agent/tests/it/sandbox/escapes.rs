@@ -28,7 +28,8 @@ fn attempts(attacks: &[&str]) -> String {
 #[test]
 fn hidden_files_stay_hidden_beneath_a_readable_path() {
     let granted = tempfile::tempdir().expect("create a directory");
-    let (root, data) = (granted.path(), granted.path().join("var/agent"));
+    let root = granted.path();
+    let data = granted.path().join("var/agent");
     fs::create_dir_all(&data).expect("create a directory");
     for file in [root.join("public"), data.join("key")] {
         fs::write(&file, "text").expect("write a file");
@@ -241,7 +242,8 @@ fn memory_and_disk_space_count_however_they_are_held() {
                  for _ in range(50): {step}; time.sleep(0.01)\ntime.sleep(20)"
             );
             let mut job = Job::new(sandbox, json!({"argv": ["/usr/bin/python3", "-c", program]}), &[]);
-            (job.resources.memory_bytes, job.resources.scratch_bytes) = (32 << 20, 8 << 20);
+            job.resources.memory_bytes = 32 << 20;
+            job.resources.scratch_bytes = 8 << 20;
             let ended = job.run(0);
             assert_eq!(ended.result.outcome, *outcome, "{step}: {ended:?}");
         }

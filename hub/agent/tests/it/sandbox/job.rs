@@ -69,7 +69,8 @@ impl Job {
         inputs: &[(&str, &str)],
         configure: impl Fn(&mut AgentConfig),
     ) -> Job {
-        let (blobs, data) = (MemoryBlobs::default(), tempfile::tempdir().expect("create a directory"));
+        let blobs = MemoryBlobs::default();
+        let data = tempfile::tempdir().expect("create a directory");
         let input = |(path, text): &(&str, &str)| {
             let digest = blobs.keep(text.as_bytes());
             let stored = Slice { digest, offset: 0, bytes: text.len() as u64 };

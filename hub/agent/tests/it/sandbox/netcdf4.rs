@@ -32,7 +32,8 @@ fn spec(blobs: &MemoryBlobs, members: &[&[u8]], var: Option<&str>) -> Value {
 
 #[test]
 fn the_result_does_not_depend_on_the_file_format() {
-    let (files, blobs) = (files(), MemoryBlobs::default());
+    let files = files();
+    let blobs = MemoryBlobs::default();
     let document = |name: &str, groupings: Vec<Option<u64>>| {
         let spec = spec(&blobs, &[&files[name]], (name == "group.nc").then_some("model/run/t"));
         let bench = TestJob { adapter: &ClimatePca, spec, groupings, blobs: &blobs, run: &run };
@@ -49,7 +50,8 @@ fn the_result_does_not_depend_on_the_file_format() {
 
 #[test]
 fn members_may_have_different_formats() {
-    let (files, blobs) = (files(), MemoryBlobs::default());
+    let files = files();
+    let blobs = MemoryBlobs::default();
     let document = |names: [&str; 2]| {
         let spec = spec(&blobs, &names.map(|name| files[name].as_slice()), Some("t"));
         TestJob { adapter: &ClimatePca, spec, groupings: vec![None], blobs: &blobs, run: &run }.check()
@@ -80,7 +82,8 @@ fn fault(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Option<(&'static str, 
 
 #[test]
 fn an_unknown_variable_gets_a_suggestion() {
-    let (files, blobs) = (files(), MemoryBlobs::default());
+    let files = files();
+    let blobs = MemoryBlobs::default();
     let reported = |name: &str, var: &str| fault(&blobs, &files[name], var).expect("there is no such variable");
     let (code, detail) = reported("packed.nc", "tt");
     assert_eq!((code, &*detail), ("unknown-variable", "member 0: there is no variable `tt`; did you mean `var=t`?"));
@@ -91,7 +94,8 @@ fn an_unknown_variable_gets_a_suggestion() {
 
 #[test]
 fn damaged_files_never_crash_the_agent() {
-    let (files, blobs) = (files(), MemoryBlobs::default());
+    let files = files();
+    let blobs = MemoryBlobs::default();
     for name in ["packed.nc", "latest.nc"] {
         let whole = &files[name];
         for cut in (8..whole.len()).step_by(whole.len() / 40) {

@@ -169,7 +169,8 @@ fn file_that_is_not_an_output_is_reported_once_at_every_level() {
 fn worker_serves_only_its_own_project_and_api_key() {
     let Some(mut agent) = confining().next().and_then(Agent::new) else { return };
     let own = agent.placement;
-    let (project, incarnation) = (ProjectId(9), EventIndex(9));
+    let project = ProjectId(9);
+    let incarnation = EventIndex(9);
     let counts = [own, own, Placement { project, ..own }, Placement { incarnation, ..own }, own].map(|placement| {
         agent.placement = placement;
         agent.count()

@@ -78,7 +78,8 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 #[test]
 fn tasks_have_no_privileges_and_no_inherited_environment() {
     for sandbox in &*SANDBOXES {
-        let (scratch, level) = (scratch(), sandbox.isolation());
+        let scratch = scratch();
+        let level = sandbox.isolation();
         let text = output(sandbox, &scratch, "echo $UID $EUID > ids; cat ids; env | cut -d= -f1 | sort");
         let text = text.unwrap_or_else(|| panic!("{level:?}: {:?}", scratch.text(LOG)));
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -227,7 +228,8 @@ fn no_process_survives_its_agent() {
         let ended = Sandbox::new(RUNNER, level).run(with_orphan(&marker), &scratch, limits, &mut || Ok(()));
         panic!("the agent should have been killed, but its task ended with {ended:?}");
     }
-    let (marker, folder) = (marker(3), tempfile::tempdir().expect("create a directory"));
+    let marker = marker(3);
+    let folder = tempfile::tempdir().expect("create a directory");
     for sandbox in &*SANDBOXES {
         let order = serde_json::json!([sandbox.isolation(), marker, folder.path().to_str()]).to_string();
         let mut agent = Command::new(std::env::current_exe().expect("the path of the test binary"));

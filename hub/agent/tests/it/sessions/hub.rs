@@ -80,10 +80,8 @@ async fn results_are_sent_again_if_the_acknowledgement_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn used_token_works_only_for_the_same_key() {
     let mut hub = TestHub::start().await;
-    let (first, second) = (
-        tempfile::tempdir().expect("create a temporary directory"),
-        tempfile::tempdir().expect("create a temporary directory"),
-    );
+    let first = tempfile::tempdir().expect("create a temporary directory");
+    let second = tempfile::tempdir().expect("create a temporary directory");
     let token = hub.token().await;
     let enrolled = hub.fleet.enrol(&token, first.path()).await.expect("enrol");
     std::fs::remove_file(first.path().join("agent.toml")).expect("simulate a lost response");
@@ -184,10 +182,8 @@ async fn outdated_copy_waits_for_the_connected_agent_and_is_then_resynchronised(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_key_gets_no_session() {
     let mut hub = TestHub::start().await;
-    let (folder, stranger) = (
-        tempfile::tempdir().expect("create a temporary directory"),
-        tempfile::tempdir().expect("create a temporary directory"),
-    );
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let stranger = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(folder.path()).await;
     std::fs::copy(folder.path().join("agent.toml"), stranger.path().join("agent.toml")).expect("copy");
     forge_agent::Identity::generate().save(&stranger.path().join("agent.key")).expect("save");

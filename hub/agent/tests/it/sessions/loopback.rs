@@ -113,7 +113,8 @@ impl Session {
     }
 
     async fn welcome(&mut self, log: &Log, leases: Vec<(LeaseId, LeaseState)>) {
-        let (position, chain) = (log.position, log.chain);
+        let position = log.position;
+        let chain = log.chain;
         let welcome = Welcome {
             epoch: 1,
             position,
@@ -278,7 +279,8 @@ impl Executor for Gate {
 
 /// Returns a one-slot configuration that runs only [`Gate`], along with the gate's bits and start counter.
 fn gated(folder: &TempDir) -> (AgentConfig, Arc<AtomicU32>, Arc<AtomicU32>) {
-    let (opened, starts) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let opened = Arc::new(AtomicU32::new(0));
+    let starts = Arc::new(AtomicU32::new(0));
     let gate = Gate { opened: opened.clone(), starts: starts.clone() };
     let config = AgentConfig { slots: 1, registry: Registry::default().with(gate), ..plain(folder) };
     (config, opened, starts)
@@ -373,7 +375,8 @@ async fn cancelled_shard_frees_its_slot() {
 
 #[tokio::test]
 async fn shard_that_waits_behind_a_long_one_is_handed_back_if_it_may_be() {
-    let (hub, folder) = (FakeHub::start(10), folder());
+    let hub = FakeHub::start(10);
+    let folder = folder();
     let agent = hub.agent(&folder, AgentConfig { slots: 1, ..plain(&folder) }).await;
     let session = hub.session(&Log::default()).await;
     let sleeping = |shard, sleep_us, may_hand_back: bool| {
@@ -417,7 +420,8 @@ async fn unsupported_shards_are_reported() {
 
 #[tokio::test]
 async fn hub_with_another_key_is_rejected() {
-    let (hub, other) = (FakeHub::start(5), FakeHub::start(6));
+    let hub = FakeHub::start(5);
+    let other = FakeHub::start(6);
     let folder = folder();
     let address = HubAddress { public_key: other.address.public_key, ..hub.address.clone() };
     let token =

@@ -68,7 +68,8 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     if is_interactive(session.global.yes) && !targets.is_empty() {
         confirm(false, &format!("Cancel {}", describe(session, &targets).await?))?;
     }
-    let (body, is_single) = (ReasonRequest { reason }, targets.len() == 1 && !names.is_empty());
+    let body = ReasonRequest { reason };
+    let is_single = targets.len() == 1 && !names.is_empty();
     let cancel = async |(id, tasks): (&String, &Option<Vec<u32>>)| -> Result<Body<Job>, Failure> {
         let requests = match tasks {
             None => vec![Request::post(format!("/v1/jobs/{id}/cancel"), &body)],

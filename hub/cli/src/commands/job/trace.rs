@@ -206,7 +206,8 @@ mod tests {
             assigned_index: 6,
         };
         let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];
-        let (id, state) = ("j5.0".into(), ShardState::Verified);
+        let id = "j5.0".into();
+        let state = ShardState::Verified;
         Shard {
             host: None,
             id,
@@ -224,7 +225,9 @@ mod tests {
     fn spans_nest_under_the_submitting_request() {
         let trace = trace(&job(), &[shard()], Timestamp(0));
         let spans = |at: usize| &trace["resourceSpans"][at]["scopeSpans"][0]["spans"][0];
-        let (root, failed, accepted) = (spans(0), spans(1), spans(2));
+        let root = spans(0);
+        let failed = spans(1);
+        let accepted = spans(2);
         assert_eq!(root["traceId"], "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(root["parentSpanId"], "00f067aa0ba902b7");
         assert_eq!(root["startTimeUnixNano"], "1797768000000000000");

@@ -131,14 +131,16 @@ impl Checker<'_> {
 
     fn word(&self, word: &str) -> Option<Mistake> {
         let path = placeholder(word).and_then(|name| self.first_values.get(name)).map_or(word, String::as_str);
-        let (local, name) = (Path::new(path), relative(path));
+        let local = Path::new(path);
+        let name = relative(path);
         let is_known = |name: &String| {
             name.is_empty() || self.inputs.contains(name) || self.outputs.iter().any(|output| output.matches(name))
         };
         if name.as_ref().is_some_and(is_known) || !(local.is_file() || local.is_dir()) {
             return None;
         }
-        let (quoted, renamed) = (shell_word(word), default_name(path));
+        let quoted = shell_word(word);
+        let renamed = default_name(path);
         if let Some(name) = self.inputs.name_of(local).filter(|_| path == word) {
             let detail = format!("tasks see `{path}` as `{name}`");
             return Some(Mistake {

@@ -76,7 +76,8 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         .filter(|after| after["reuse"] != true)
         .map(|after| output::text(&after["job"]))
         .collect();
-    let (grid, seed) = (job.parameters.grid(), options.seed.unwrap_or_default());
+    let grid = job.parameters.grid();
+    let seed = options.seed.unwrap_or_default();
     let command = |task| options.command.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
     let commands = (0..job.task_count as u32).take(SHOWN_MAX).map(command).collect();
     let inputs = job.inputs.files.into_iter().map(|(path, input)| Input {

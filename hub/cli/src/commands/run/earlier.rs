@@ -144,7 +144,8 @@ async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> R
 }
 
 async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<Each, Failure> {
-    let (mut pages, mut rows) = (succeeded_tasks(session, dependency).await?, Vec::new());
+    let mut pages = succeeded_tasks(session, dependency).await?;
+    let mut rows = Vec::new();
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for Task { params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
             if rows.is_empty() {
@@ -165,8 +166,12 @@ async fn each_file(
     name: &str,
     glob: &str,
 ) -> Result<Each, Failure> {
-    let (prefix, pattern, job) = (folder_prefix(dependency), Pattern::new(glob), &dependency.job);
-    let (mut pages, mut values, mut example) = (succeeded_tasks(session, dependency).await?, Vec::new(), None);
+    let prefix = folder_prefix(dependency);
+    let pattern = Pattern::new(glob);
+    let job = &dependency.job;
+    let mut pages = succeeded_tasks(session, dependency).await?;
+    let mut values = Vec::new();
+    let mut example = None;
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for mut task in tasks {
             if task.outputs.len() < task.output_count as usize {

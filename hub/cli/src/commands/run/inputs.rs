@@ -132,7 +132,8 @@ impl Inputs {
     ) -> Result<(), Failure> {
         let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
         if metadata.is_file() {
-            let (bytes, is_executable) = (metadata.len(), metadata.mode() & 0o111 != 0);
+            let bytes = metadata.len();
+            let is_executable = metadata.mode() & 0o111 != 0;
             let mtime_ns = TreeEntry::mtime_ns_of(metadata.mtime(), metadata.mtime_nsec());
             return self
                 .insert(name, Input { source: Source::File(path.into()), bytes, is_executable, mtime_ns, role });
@@ -230,7 +231,8 @@ fn is_same(one: &Source, other: &Source) -> bool {
 }
 
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    let (is_link, path) = (path.is_symlink(), path.to_string_lossy());
+    let is_link = path.is_symlink();
+    let path = path.to_string_lossy();
     let failure = Failure::usage(format!("cannot read the input {}: {error}", shell_word(&path)));
     match error.kind() {
         std::io::ErrorKind::NotFound if is_link => {

@@ -53,7 +53,9 @@ impl Parameters {
         inputs: &mut Inputs,
         blobs: &mut Blobs,
     ) -> Result<Parameters, Failure> {
-        let (mut here, mut there, mut varying) = (Parameters::default(), Parameters::default(), Vec::new());
+        let mut here = Parameters::default();
+        let mut there = Parameters::default();
+        let mut varying = Vec::new();
         for (axis, _) in &each {
             here.push(axis.clone());
             if let Each::Files { name, .. } = axis
@@ -130,7 +132,8 @@ impl Parameters {
 
     /// Returns the first value of each parameter that may be the name of a file which tasks do not get.
     pub fn first_values(&self) -> BTreeMap<String, String> {
-        let (grid, files) = (self.grid(), self.files());
+        let grid = self.grid();
+        let files = self.files();
         let others = grid.combination(0).filter(|(name, value)| !files.contains(name) && value.parse::<i64>().is_err());
         others.map(|(name, value)| (name.clone(), value)).collect()
     }
@@ -140,9 +143,11 @@ impl Varying {
     /// Adds the file of every task. The grids have the values as they were given, and as tasks get them.
     fn add_files(&self, here: &Grid<'_>, there: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
         let used = || self.local.parameters().chain(self.name.parameters());
-        let ((stride, count), mut seen) = (here.period(used()), BTreeSet::new());
+        let (stride, count) = here.period(used());
+        let mut seen = BTreeSet::new();
         for index in (0..count).map(|at| at * stride) {
-            let (local, name) = (self.local.path(here.values(index)), self.name.path(there.values(index)));
+            let local = self.local.path(here.values(index));
+            let name = self.name.path(there.values(index));
             let checked = command::check_path(&name.text);
             let is_absent = local.is_optional && (checked.is_err() || !Path::new(&local.text).is_file());
             if is_absent || !seen.insert((local.text.clone(), name.text.clone())) {

@@ -31,7 +31,8 @@ pub struct Prepared {
 
 pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, Failure> {
     check_options(options)?;
-    let (mut inputs, mut blobs) = (Inputs::new(&options.all_outputs()), Blobs::default());
+    let mut inputs = Inputs::new(&options.all_outputs());
+    let mut blobs = Blobs::default();
     let local = options
         .inputs
         .iter()
@@ -168,7 +169,8 @@ fn variable(text: &str) -> Result<(String, String), Failure> {
 
 /// Doubles every opening brace, and the closing brace that belongs to it.
 fn escape_braces(text: &str) -> String {
-    let (mut escaped, mut open) = (String::new(), 0usize);
+    let mut escaped = String::new();
+    let mut open = 0usize;
     for c in text.chars() {
         escaped.push(c);
         if c == '{' || (c == '}' && open > 0) {
@@ -201,7 +203,8 @@ fn rejected(options: &RunOptions, faults: Vec<FieldFault>) -> Failure {
 /// Returns the option that sets the field at a JSON pointer.
 fn option_at(options: &RunOptions, pointer: &str) -> String {
     let mut names = pointer.split('/').skip_while(|name| matches!(*name, "" | "spec" | "requirements" | "limits"));
-    let (field, index) = (names.next().unwrap_or("argv"), names.next().and_then(|index| index.parse::<usize>().ok()));
+    let field = names.next().unwrap_or("argv");
+    let index = names.next().and_then(|index| index.parse::<usize>().ok());
     match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
         Some(each) => format!("`--each {}`", forge_adapters::faults::excerpt(each)),
         None if field == "argv" => "the command".into(),

@@ -121,7 +121,8 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
 
 /// Waits for the job's only task to end. Returns `None` if the job has ended without one.
 async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure> {
-    let (path, mut has_ended) = (format!("/v1/jobs/{id}/tasks/0?wait={}s", LONG_POLL.as_secs()), false);
+    let path = format!("/v1/jobs/{id}/tasks/0?wait={}s", LONG_POLL.as_secs());
+    let mut has_ended = false;
     loop {
         let task = match session.client.json::<Task>(Request { wait: LONG_POLL, ..Request::get(&path) }).await {
             Err(forge_client::Error::Problem(problem)) if problem.code == Code::NotFound => None,
@@ -141,10 +142,8 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
         return Ok(());
     }
     let given: InputTree = session.client.json(Request::get(format!("/v1/jobs/{id}/inputs"))).await?;
-    let (declared, kept) = (
-        Inputs::new(&options.all_outputs()),
-        BTreeSet::from_iter(task.outputs.iter().map(|output| &output.entry.path)),
-    );
+    let declared = Inputs::new(&options.all_outputs());
+    let kept = BTreeSet::from_iter(task.outputs.iter().map(|output| &output.entry.path));
     let paths = given.files.iter().filter(|file| file.r#type != FileType::Folder).map(|file| &file.path);
     let deleted = Vec::from_iter(paths.filter(|path| declared.is_output(path) && !kept.contains(path)));
     if let Some(first) = deleted.first() {
@@ -186,7 +185,8 @@ async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(),
 
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
-    let (mut explain_at, mut interval) = (Some(Instant::now() + patience), POLL_INTERVAL_MIN);
+    let mut explain_at = Some(Instant::now() + patience);
+    let mut interval = POLL_INTERVAL_MIN;
     loop {
         let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
@@ -264,12 +264,14 @@ impl Relay {
         let is_at_end = is_final && !part.has_more;
         let Some(unseen) = self.shown.unseen(&part.bytes).filter(|_| !(is_at_end && self.shown.is_replaying())) else {
             output::warn(&format!("the task was run again, and its {} starts over", self.stream.name()));
-            (self.shown, self.has_repeat) = (Shown::default(), true);
+            self.shown = Shown::default();
+            self.has_repeat = true;
             self.reader.seek(0);
             return Ok(true);
         };
         if part.omitted_bytes > 0 {
-            let (omitted, stream) = (bytes(part.omitted_bytes), self.stream.name());
+            let omitted = bytes(part.omitted_bytes);
+            let stream = self.stream.name();
             output::warn(&format!("{omitted} of {stream} omitted here, because it exceeds `--log-limit`"));
             self.has_gap = true;
         }

@@ -55,7 +55,8 @@ struct Pack {
 
 impl Blobs {
     pub fn add(&mut self, name: &str, contents: Bytes) -> Digest {
-        let (digest, bytes) = (Digest::of(&contents), contents.len() as u64);
+        let digest = Digest::of(&contents);
+        let bytes = contents.len() as u64;
         self.0.insert(digest, Blob { name: name.into(), parts: vec![Source::Memory(contents)], bytes });
         digest
     }
@@ -77,20 +78,24 @@ impl Blobs {
         let mut manifest = Vec::new();
         // A task should not have to download other tasks' files to get the shared ones.
         for is_shared in [true, false] {
-            let (mut pack, mut places, mut files) = (Pack::default(), BTreeMap::new(), Vec::new());
+            let mut pack = Pack::default();
+            let mut places = BTreeMap::new();
+            let mut files = Vec::new();
             for (name, input) in
                 inputs.files.iter().filter(|(_, input)| input.role.is_shared == is_shared && input.url().is_none())
             {
                 if let Source::File(path) = &input.source
                     && input.bytes > PACKED_BYTES_MAX
                 {
-                    let (digest, bytes) = (hash_file(path)?, input.bytes);
+                    let digest = hash_file(path)?;
+                    let bytes = input.bytes;
                     self.0.insert(digest, Blob { name: name.clone(), parts: vec![input.source.clone()], bytes });
                     manifest.push(entry(name, input, digest, Slice { digest, offset: 0, bytes }));
                     continue;
                 }
                 let contents = read(&input.source)?;
-                let (digest, bytes) = (Digest::of(&contents), contents.len() as u64);
+                let digest = Digest::of(&contents);
+                let bytes = contents.len() as u64;
                 files.push((name, input, digest));
                 if bytes == 0 || places.contains_key(&digest) {
                     continue;
@@ -131,7 +136,8 @@ pub async fn copy_remote(session: &Session, inputs: &Inputs) -> Result<Vec<Input
     let listed = futures::stream::iter(urls)
         .map(async |(name, input, url)| url::files(url).await.map(|files| (name, input, files)));
     let listed: Vec<_> = listed.buffered(remote::TRANSFERS_MAX).try_collect().await?;
-    let (mut places, mut files) = (Vec::new(), Vec::new());
+    let mut places = Vec::new();
+    let mut files = Vec::new();
     for (name, input, found) in listed {
         for (below, file) in found {
             places.push((if below.is_empty() { name.clone() } else { format!("{name}/{below}") }, input));
@@ -183,14 +189,16 @@ pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
         blobs = missing(session, blobs).await?;
     }
-    let (total, blobs) = (blobs.bytes(), blobs.0);
+    let total = blobs.bytes();
+    let blobs = blobs.0;
     let sent: Vec<Arc<AtomicU64>> = blobs.keys().map(|_| Arc::default()).collect();
     let uploads = blobs.iter().zip(&sent).map(|((digest, blob), sent)| one(session, digest, blob, sent));
     let uploads = futures::stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
     if total < PROGRESS_BYTES_MIN || !std::io::stderr().is_terminal() {
         return uploads.await;
     }
-    let (mut progress, mut uploads) = (Progress::new(session.global.output), std::pin::pin!(uploads));
+    let mut progress = Progress::new(session.global.output);
+    let mut uploads = std::pin::pin!(uploads);
     loop {
         if let Ok(uploaded) = tokio::time::timeout(PROGRESS_INTERVAL, &mut uploads).await {
             progress.clear();
@@ -233,7 +241,8 @@ mod tests {
     }
 
     fn packed(contents: impl Fn(usize) -> Vec<u8>) -> (Blobs, Vec<InputFile>) {
-        let (mut inputs, mut blobs) = (Inputs::default(), Blobs::default());
+        let mut inputs = Inputs::default();
+        let mut blobs = Blobs::default();
         for file in 0..FILES {
             inputs.add_pipe(&contents(file)[..], "", &format!("{file:03}")).expect("a new name");
         }

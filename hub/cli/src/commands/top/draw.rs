@@ -20,7 +20,8 @@ const NAME_CHARACTERS_MAX: usize = 16;
 /// Renders at most `height` lines. `selected` is a position in [`View::listed`].
 pub fn draw(view: &View, selected: Option<usize>, height: usize) -> Vec<String> {
     let mut lines = vec![title(view), counts(view), throughput(view), String::new()];
-    let (jobs, agents) = (jobs(view, selected), agents(view));
+    let jobs = jobs(view, selected);
+    let agents = agents(view);
     // Agents get up to a third of the height, or whatever the jobs leave.
     let room = height.saturating_sub(lines.len() + 1);
     let agent_room = agents.len().min((room / 3).max(room.saturating_sub(jobs.len())));
@@ -76,7 +77,8 @@ fn title(view: &View) -> String {
 }
 
 fn counts(view: &View) -> String {
-    let (running, waiting) = (view.running_count(), view.waiting_count());
+    let running = view.running_count();
+    let waiting = view.waiting_count();
     let mut text = format!("{} running, {} waiting", counted(running, "job"), grouped(waiting));
     if let Some(agents) = &view.agents {
         let (connected, busy) =
@@ -124,7 +126,8 @@ fn agents(view: &View) -> Vec<String> {
     let row = |agent: &Agent| {
         let mut host = agent.host.clone();
         abbreviate(&mut host, NAME_CHARACTERS_MAX);
-        let (cores, memory) = (agent.reserved_cores().to_string(), agent.reserved_memory().to_string());
+        let cores = agent.reserved_cores().to_string();
+        let memory = agent.reserved_memory().to_string();
         let load = agent.load().unwrap_or(NONE.into());
         let state = state_with_symbol(agent.state.name());
         [agent.id.clone(), host, state, load, agent.leases.to_string(), cores, memory].into_iter()

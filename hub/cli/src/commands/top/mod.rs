@@ -61,8 +61,10 @@ async fn follow(session: &Session) -> CommandResult {
     session.notices.hide_hints();
     let screen = Screen::open().map_err(failed)?;
     let mut keys = screen::keys();
-    let (mut window, mut selection) = (RateWindow::default(), Selection::default());
-    let (mut details, mut error) = (Vec::new(), None::<String>);
+    let mut window = RateWindow::default();
+    let mut selection = Selection::default();
+    let mut details = Vec::new();
+    let mut error = None::<String>;
     let mut delay = REFRESH;
     loop {
         let opened = selection.opened();
@@ -89,7 +91,8 @@ async fn follow(session: &Session) -> CommandResult {
                 }
             }
         };
-        (delay, error) = (if update.is_some() { REFRESH } else { Duration::ZERO }, None);
+        delay = if update.is_some() { REFRESH } else { Duration::ZERO };
+        error = None;
         match update {
             None => details = vec![("job".to_owned(), selection.opened().unwrap_or_default())],
             Some(Ok(Update::List(next))) => view = window.add(*next),

@@ -135,7 +135,8 @@ mod tests {
     #[test]
     fn nothing_is_written_outside() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (inside, outside) = (directory.path().join("inside"), directory.path().join("outside"));
+        let inside = directory.path().join("inside");
+        let outside = directory.path().join("outside");
         let folder = Folder::create(&inside).expect("a folder");
         fs::create_dir(&outside).expect("a folder");
         fs::write(outside.join("secret"), "kept").expect("a file");

@@ -53,7 +53,8 @@ impl<'a> Links<'a> {
 
     /// Creates the links, once the files have been saved.
     pub fn create(mut self) {
-        let (save, mut links) = (self.save, std::mem::take(&mut self.links));
+        let save = self.save;
+        let mut links = std::mem::take(&mut self.links);
         for _ in 0..HOPS_MAX {
             links.retain(|TaskOutput { entry, saved_path }| {
                 let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {

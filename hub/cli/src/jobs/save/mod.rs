@@ -103,7 +103,9 @@ impl Save {
     /// Says how much has been saved.
     pub fn summary(&self) -> String {
         let Tally { saved, replaced, bytes: size, .. } = &*self.tally();
-        let (files, size, path) = (counted(saved.len() as u64, "file"), bytes(*size), self.path.display());
+        let files = counted(saved.len() as u64, "file");
+        let size = bytes(*size);
+        let path = self.path.display();
         let replaced = if *replaced > 0 { format!(", replacing {replaced}") } else { String::new() };
         format!("saved {files} ({size}) to {path}{replaced}")
     }
@@ -127,7 +129,8 @@ impl Save {
     }
 
     async fn add_task(&self, session: &Session, job: &str, task: &Task) -> Result<(), Failure> {
-        let (url, mut outputs) = (format!("/v1/jobs/{job}/tasks/{}", task.task), task.outputs.clone());
+        let url = format!("/v1/jobs/{job}/tasks/{}", task.task);
+        let mut outputs = task.outputs.clone();
         if outputs.len() < task.output_count as usize {
             match session.client.json::<Task>(Request::get(&url)).await {
                 Ok(task) => outputs = task.outputs,
@@ -171,7 +174,8 @@ impl Save {
         while let [first, rest @ ..] = files
             && self.save_from_disk(first, admit).is_some()
         {
-            (offset, files) = (offset + first.entry.bytes, rest);
+            offset += first.entry.bytes;
+            files = rest;
         }
         while let [rest @ .., last] = files
             && !rest.is_empty()
@@ -179,7 +183,8 @@ impl Save {
         {
             files = rest;
         }
-        let (mut unpacker, end) = (Unpacker::new(self, files, admit), offset + size(files));
+        let mut unpacker = Unpacker::new(self, files, admit);
+        let end = offset + size(files);
         let mut received = unpacker.write(&[]);
         while received.is_ok() && !unpacker.rest().is_empty() {
             let range = end - size(unpacker.rest())..end;
@@ -231,7 +236,8 @@ impl Save {
             return Some(());
         }
         // It is replaced like any other, because `make` looks at its modification time.
-        let (files, mut reader) = ([file], io::BufReader::with_capacity(1 << 20, existing));
+        let files = [file];
+        let mut reader = io::BufReader::with_capacity(1 << 20, existing);
         let mut unpacker = Unpacker::new(self, &files, admit);
         reader.rewind().ok()?;
         while !unpacker.rest().is_empty() {
@@ -252,7 +258,8 @@ impl Save {
 
     /// Uploads what has been saved to `root`. A bucket has no links, so one to a file becomes a copy.
     async fn upload(&self, bucket: &Bucket, root: &Path) -> io::Result<()> {
-        let (mut folders, mut files) = (vec![PathBuf::new()], Vec::new());
+        let mut folders = vec![PathBuf::new()];
+        let mut files = Vec::new();
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(root.join(&folder))? {
                 let entry = entry?;
@@ -297,7 +304,8 @@ impl Tally {
 
     fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
-        let (mut saved, bytes) = (identity(&staged.file)?, staged.file.metadata()?.len());
+        let mut saved = identity(&staged.file)?;
+        let bytes = staged.file.metadata()?.len();
         // The user may delete the job next, which makes this the only copy.
         if self.saved.len() < SYNCED_MAX {
             staged.file.sync_all()?;
@@ -310,7 +318,8 @@ impl Tally {
             // Even an identical file is replaced, because `make` looks at its modification time.
             Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
                 // A private file stays private.
-                let (old, new) = (existing.metadata()?.mode(), staged.file.metadata()?.mode());
+                let old = existing.metadata()?.mode();
+                let new = staged.file.metadata()?.mode();
                 staged.file.set_permissions(Permissions::from_mode(old & 0o666 | new & (old >> 2) & 0o111))?;
                 staged.commit()?;
                 self.replaced += 1;

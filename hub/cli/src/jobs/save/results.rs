@@ -50,8 +50,9 @@ async fn save(
     table: Option<(String, Vec<u8>)>,
     jobs: Vec<Outputs>,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let (save, mut documents, mut files) =
-        (Save::new(folder, Existing::Keep).await?, Vec::from_iter(table), Vec::new());
+    let save = Save::new(folder, Existing::Keep).await?;
+    let mut documents = Vec::from_iter(table);
+    let mut files = Vec::new();
     for outputs in jobs {
         documents.push((format!("{}.json", outputs.job), outputs.document));
         files.extend(outputs.files);
@@ -72,7 +73,9 @@ async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
     let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes.to_vec();
     let (report, inputs) = results::report(&session.client, id, &document).await?;
     let files = report.files.iter().map(|output| {
-        let (name, digest, bytes) = (output_name(&report, output, &inputs), output.file.digest, output.file.bytes);
+        let name = output_name(&report, output, &inputs);
+        let digest = output.file.digest;
+        let bytes = output.file.bytes;
         TaskOutput { entry: TreeEntry::of_blob(name.clone(), digest, bytes).into(), saved_path: name }
     });
     Ok(Outputs { job, document, files: files.collect(), is_named_after_input: report.named_after.is_some() })

@@ -59,7 +59,8 @@ impl<'a> Unpacker<'a> {
             }
             self.save.note(&file.saved_path, staged.and_then(|staged| self.commit(file, staged)));
             self.hasher.reset();
-            (self.rest, chunk) = (rest, after);
+            self.rest = rest;
+            chunk = after;
         }
         if chunk.is_empty() {
             Ok(())
@@ -73,7 +74,8 @@ impl<'a> Unpacker<'a> {
             return Err(io::Error::other("checksum mismatch"));
         }
         if let Some(ns) = file.entry.mtime_ns {
-            let (epoch, distance) = (SystemTime::UNIX_EPOCH, Duration::from_nanos(ns.unsigned_abs()));
+            let epoch = SystemTime::UNIX_EPOCH;
+            let distance = Duration::from_nanos(ns.unsigned_abs());
             // An agent's clock may be ahead, and `make` would take a file from the future for up to date after an edit.
             staged.file.set_modified(if ns < 0 {
                 epoch - distance

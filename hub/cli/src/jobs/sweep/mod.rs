@@ -83,16 +83,19 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
 }
 
 async fn until_finished(session: &Session, id: &str, progress: &mut Progress) -> Result<Body<Sweep>, Failure> {
-    let (started, deadline) = (Instant::now(), session.client.deadline());
+    let started = Instant::now();
+    let deadline = session.client.deadline();
     loop {
         let wait = deadline.map_or(POLL, |deadline| deadline.saturating_duration_since(Instant::now())).min(POLL);
         let request = Request { wait, ..Request::get(format!("/v1/sweeps/{id}?wait={}ms", wait.as_millis())) };
         let sweep: Body<Sweep> = session.client.json(request).await?;
-        let (total, active) = (sweep.rows.len() as u64, sweep.active_count());
+        let total = sweep.rows.len() as u64;
+        let active = sweep.active_count();
         if active == 0 || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Ok(sweep);
         }
-        let (done, elapsed) = (total - active, span(started.elapsed().as_secs() * 1000));
+        let done = total - active;
+        let elapsed = span(started.elapsed().as_secs() * 1000);
         progress.show_line(100 * done / total, id, &format!("{done}/{total} jobs finished, elapsed {elapsed}"));
     }
 }

@@ -27,7 +27,8 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     if session.global.output.is_json() {
         return Ok(());
     }
-    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
+    let id = &job.id;
+    let tasks = job.tasks.unwrap_or_default();
     let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
     let state = match job.state {
         // The counts say so.
@@ -47,9 +48,12 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
 
 /// Groups a job's failed tasks by cause, each with the end of one task's stderr, and says what to do next.
 pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure> {
-    let (id, tasks) = (&job.id, job.tasks.unwrap_or_default());
+    let id = &job.id;
+    let tasks = job.tasks.unwrap_or_default();
     let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
-    let (mut failures, mut help, mut examples) = (Vec::new(), Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut help = Vec::new();
+    let mut examples = Vec::new();
     let settings = command_output::settings(job);
     let raised = |group: &FailureGroup| RaisedLimit::against(group.cause, job, settings.as_ref()?);
     let is_programs_own = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);

@@ -53,7 +53,8 @@ impl LogReader {
     /// Like [`LogReader::next`], but reads every attempt to its end, as if they were one run. Cancel safe.
     pub async fn next_of_all(&mut self, client: &Client) -> Result<Part, Failure> {
         let attempt = self.attempt.unwrap_or(1);
-        let (mut latest, mut earlier) = (self.clone(), self.clone());
+        let mut latest = self.clone();
+        let mut earlier = self.clone();
         let part = latest.next(client).await?;
         match latest.attempt {
             Some(found) if found > attempt => earlier.pin(attempt),
@@ -80,7 +81,8 @@ impl LogReader {
         let bytes = chunk.bytes().ok_or_else(malformed)?;
         // Without progress, asking again at once would be a busy loop.
         let has_more = chunk.has_more() && (!bytes.is_empty() || chunk.omitted_bytes > 0);
-        (self.offset, self.attempt) = (chunk.next_offset, chunk.attempt);
+        self.offset = chunk.next_offset;
+        self.attempt = chunk.attempt;
         let LogChunk { omitted_bytes, written_bytes, restarted: is_restart, complete: is_complete, .. } = chunk;
         Ok(Part { bytes, omitted_bytes, is_restart, has_more, is_complete, written_bytes })
     }

@@ -171,8 +171,10 @@ impl Printer<'_> {
 
     /// Prints the tasks in the order in which they finish, and the running ones as they go, until the job has ended.
     async fn follow(&mut self, state: Option<TaskState>) -> Result<(), Failure> {
-        let (client, mut finished) = (&self.session.client, Pages::finished(self.job, state));
-        let (mut live, mut has_warned) = (BTreeMap::new(), false);
+        let client = &self.session.client;
+        let mut finished = Pages::finished(self.job, state);
+        let mut live = BTreeMap::new();
+        let mut has_warned = false;
         let running = format!("/v1/jobs/{}/tasks?state=running&limit={LIVE_TASKS_MAX}", self.job);
         while let Some(tasks) = finished.next::<Task>(client).await? {
             self.whole(&tasks, &mut live).await?;
@@ -232,7 +234,8 @@ impl Printer<'_> {
         let client = &self.session.client;
         let reads = tasks.iter().map(|task| {
             let mut log = live.remove(&task.task).unwrap_or_else(|| TaskLog::new(self.job, task));
-            (log.streams[0].end, log.streams[1].end) = (task.stdout_bytes, task.stderr_bytes);
+            log.streams[0].end = task.stdout_bytes;
+            log.streams[1].end = task.stderr_bytes;
             async move { log.read(client).await.map(|parts| (log, parts)) }
         });
         try_join_all(reads).await
@@ -260,7 +263,9 @@ impl Printer<'_> {
 
     fn write(&mut self, log: &mut TaskLog, at: usize, bytes: &[u8], flush: bool) {
         self.is_empty &= bytes.is_empty();
-        let (task, label, log) = (log.task, &log.label, &mut log.streams[at]);
+        let task = log.task;
+        let label = &log.label;
+        let log = &mut log.streams[at];
         let stream = log.stream;
         match &mut self.style {
             Style::Plain if stream == LogStream::Stdout => output::raw(bytes),

@@ -36,7 +36,8 @@ impl Pages {
         }
         let query = [("limit", Some(page::LIMIT_MAX.to_string())), ("page_token", self.token.take())];
         let page: Page<T> = client.json(Request::get(path(&self.path, &query))).await?;
-        (self.is_done, self.as_of_index) = (page.next_page_token.is_none(), page.as_of_index);
+        self.is_done = page.next_page_token.is_none();
+        self.as_of_index = page.as_of_index;
         self.token = page.next_page_token;
         Ok(Some(page.data))
     }

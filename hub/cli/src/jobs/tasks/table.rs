@@ -22,7 +22,9 @@ const TERMINAL_CELL_CHARS_MAX: usize = 40;
 
 /// Prints all of a job's tasks, or those that have failed.
 pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<(), Failure> {
-    let (client, format, id) = (&session.client, session.global.output, &job.id);
+    let client = &session.client;
+    let format = session.global.output;
+    let id = &job.id;
     let mut pages = Pages::new(id, failed_only.then_some(TaskState::Failed));
     if format.is_json() {
         let mut list = JsonList::new(format);
@@ -43,7 +45,8 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     let mut printer = Printer::new(format, table, if is_abbreviated { TERMINAL_CELL_CHARS_MAX } else { usize::MAX });
     let fields = summary.columns.iter().filter(|column| column.source == ColumnSource::Fields);
     let fields: BTreeSet<&String> = fields.map(|column| &column.name).collect();
-    let (mut rows_left, mut has_stdout) = (if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX }, false);
+    let mut rows_left = if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX };
+    let mut has_stdout = false;
     let mut incomplete = 0;
     while rows_left > 0
         && let Some(mut tasks) = pages.next::<Task>(client).await?
@@ -55,8 +58,8 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         output::out(&printer.lines(&tasks));
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {
-        let (more, filter) =
-            (grouped(row_count - TERMINAL_ROWS_MAX as u64), if failed_only { " --failed" } else { "" });
+        let more = grouped(row_count - TERMINAL_ROWS_MAX as u64);
+        let filter = if failed_only { " --failed" } else { "" };
         output::out(&format!(
             " … and {more} more; see all with `forge job result {id}{filter} -o wide`, or `-o csv`\n"
         ));

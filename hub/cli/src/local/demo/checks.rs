@@ -62,7 +62,9 @@ pub fn black_scholes(c: &Call) -> f64 {
 ///
 /// Source: G. Marsaglia, "Evaluating the Normal Distribution", J. Stat. Softw. 11(4), 2004.
 fn normal(x: f64) -> f64 {
-    let (mut sum, mut term, mut n) = (x, x, 1.0);
+    let mut sum = x;
+    let mut term = x;
+    let mut n = 1.0;
     while sum + term != sum {
         n += 2.0;
         term *= x * x / n;
@@ -78,7 +80,8 @@ fn normal(x: f64) -> f64 {
 pub fn tamper_with_credit(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut reader = Reader::new(bytes).map_err(|e| anyhow!("{e}"))?;
     let header: Header = reader.header.clone();
-    let (mut head, before) = (header.before, header.before);
+    let mut head = header.before;
+    let before = header.before;
     let mut forged = encode_header(&header);
     let mut changed = false;
     while let Some(step) = reader.next() {

@@ -77,7 +77,8 @@ async fn cases(client: &Client, directory: &Path) -> Result<Vec<Case>> {
         Ok(digest.to_string())
     };
     let (m, k, n) = PRODUCT;
-    let (a, b) = (upload(array(&[m, k], &left())).await?, upload(array(&[k, n], &right())).await?);
+    let a = upload(array(&[m, k], &left())).await?;
+    let b = upload(array(&[k, n], &right())).await?;
     let field = upload(array(&[FIELD.0, FIELD.1], &waves())).await?;
     let tracks = upload(STORM.to_vec()).await?;
     let exposure = upload(TOWNS.to_vec()).await?;
@@ -113,7 +114,8 @@ fn right() -> Vec<f64> {
 /// Multiplies integer-valued matrices, so that the product is exact.
 fn blas(a: &str, b: &str) -> Case {
     let (m, k, n) = PRODUCT;
-    let (left, right) = (left(), right());
+    let left = left();
+    let right = right();
     let entry = |i: usize, j: usize| (0..k).map(|l| left[i * k + l] * right[l * n + j]).sum::<f64>();
     let product: Vec<f64> = (0..m * n).map(|at| entry(at / n, at % n)).collect();
     let expected = Digest::of(&array(&[m, n], &product)).to_string();

@@ -215,17 +215,20 @@ fn check(
     let reported = job.result.as_ref().map(|result| &result.digest);
     expect(digest == computed && reported == Some(&computed), "digest", digest, &computed)?;
     let estimate: MonteCarloResult = parse(result)?;
-    let (price, stderr) = (estimate.mean.0, estimate.stderr.map_or(f64::NAN, |stderr| stderr.0));
+    let price = estimate.mean.0;
+    let stderr = estimate.stderr.map_or(f64::NAN, |stderr| stderr.0);
     let exact = black_scholes(&CALL);
     print_progress(&format!(
         "price {price:.6} ± {stderr:.6}    Black–Scholes {exact:.6}    off by {:.2} standard errors",
         (price - exact) / stderr
     ));
-    let (is_near, seen) = ((price - exact).abs() <= 4.0 * stderr, format!("{price} ± {stderr}"));
+    let is_near = (price - exact).abs() <= 4.0 * stderr;
+    let seen = format!("{price} ± {stderr}");
     expect(is_near, "price", seen, format!("{exact} within 4 standard errors"))?;
     let report =
         offline::check(export, None).map_err(|e| Failed::new("log", e.to_string(), "expected a readable export"))?;
-    let (events, rederived) = (report.world.head.events, report.rederived);
+    let events = report.world.head.events;
+    let rederived = report.rederived;
     print_progress(&format!("replayed the log offline: {events} events, {rederived} decisions re-derived"));
     if let Some(fault) = &report.fault {
         // Scripts match on these names. `law` means that the log violates the hub's rules.

@@ -80,7 +80,8 @@ pub async fn end_of_stderr(session: &Session, job: &str, task: u32) -> Option<St
 /// Renders the end of one of a task's streams.
 pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Markup {
     let tail = tail(&session.api, &api_path(job, task.task), stream, TAIL_BYTES_MAX).await;
-    let (name, is_running) = (stream.name(), task.state == TaskState::Running);
+    let name = stream.name();
+    let is_running = task.state == TaskState::Running;
     let written = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);
     html! {
         // Printing produces no event, so `live.js` polls.
@@ -126,10 +127,12 @@ pub async fn download(
     Query(params): Query<Params>,
 ) -> PageResult {
     let stream = LogStream::ALL.into_iter().find(|stream| stream.name() == name);
-    let (stream, path) = (stream.ok_or_else(|| Problem::not_found("stream"))?, api_path(&id, task));
+    let stream = stream.ok_or_else(|| Problem::not_found("stream"))?;
+    let path = api_path(&id, task);
     let path = path + &params.attempt.map_or("?".into(), |attempt| format!("?of_attempt={attempt}&"));
     let first: LogChunk = session.api.get(format!("{path}stream={}", stream.name())).await?;
-    let (start, end) = (contents(&first)?, first.written_bytes);
+    let start = contents(&first)?;
+    let end = first.written_bytes;
     let rest = stream::try_unfold((session.api, path, first), move |(mut api, path, last)| async move {
         if last.next_offset >= end {
             return Ok(None);

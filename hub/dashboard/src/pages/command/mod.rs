@@ -83,7 +83,8 @@ impl<'j> Command<'j> {
             .add_if_some("Cancelled", (cancelled > 0).then(|| filter("cancelled", "f-rest", cancelled)))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
             .add_if_some("ETA", self.job.progress.remaining_ms.filter(|_| !is_final && succeeded > reused).map(about));
-        let (mut stretches, mut end) = (Vec::new(), 0.0);
+        let mut stretches = Vec::new();
+        let mut end = 0.0;
         for (name, class, count) in
             [("succeeded", "f-ok", succeeded), ("failed", "f-bad", failed), ("running", "f", running)]
         {

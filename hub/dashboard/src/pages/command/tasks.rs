@@ -103,16 +103,19 @@ impl<'s> Listing<'s> {
 
     /// Plots the tasks that have succeeded, or a sample of them.
     pub async fn plot(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
-        let (total, succeeded) = (self.summary.counts.total, self.summary.counts.succeeded);
+        let total = self.summary.counts.total;
+        let succeeded = self.summary.counts.succeeded;
         if succeeded < 2 || self.columns.all.iter().all(|column| column.role != Role::Parameter) {
             return Ok(html! {});
         }
         // The first tasks of a grid all have the same few values, so a sample has to be drawn from all of it.
         let is_random = succeeded > POINTS_MAX as u64 && total <= SCAN_TASKS_MAX;
         let sort = if is_random { "random" } else { "finished" };
-        let (limit, wanted) = (LIMIT_MAX.to_string(), succeeded.min(POINTS_MAX as u64) as usize);
+        let limit = LIMIT_MAX.to_string();
+        let wanted = succeeded.min(POINTS_MAX as u64) as usize;
         let load = async {
-            let (mut rows, mut token) = (Vec::new(), String::new());
+            let mut rows = Vec::new();
+            let mut token = String::new();
             for _ in 0..PLOT_PAGES_MAX {
                 let query = vec![("state", "succeeded"), ("sort", sort), ("limit", &limit), ("page_token", &token)];
                 let page = page(&session.api, self.job, query).await?;
@@ -126,7 +129,8 @@ impl<'s> Listing<'s> {
         };
         let timed_out = |_| Problem::new(Code::Overloaded, "loading the tasks timed out; the CSV file has all of them");
         let rows = timeout(PLOT_TIMEOUT, load).await.map_err(timed_out)??;
-        let (count, all) = (rows.len() as u64, counted(succeeded, "succeeded task"));
+        let count = rows.len() as u64;
+        let all = counted(succeeded, "succeeded task");
         let description = match is_random {
             _ if count == succeeded => format!("All {all}."),
             true => format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count)),

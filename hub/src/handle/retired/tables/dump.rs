@@ -45,7 +45,8 @@ pub fn blobs(
 }
 
 pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
-    let (transaction, end) = (database.begin_read().map_err(failure)?, frame(VERSION, &[]));
+    let transaction = database.begin_read().map_err(failure)?;
+    let end = frame(VERSION, &[]);
     out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
     let by_end = transaction.open_table(BY_END).map_err(failure)?;
     let by_class = transaction.open_table(BY_CLASS).map_err(failure)?;

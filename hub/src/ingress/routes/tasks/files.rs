@@ -72,7 +72,8 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
     security(("key" = ["jobs:read"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
-    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let number = task_number(&table, &n)?;
+    let project = table.job.project();
     let find = move |entries| {
         Download::of_file(entries, &path)
             .ok_or_else(|| Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}")))
@@ -97,7 +98,8 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
     security(("key" = ["jobs:read"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
-    let (number, project) = (task_number(&table, &n)?, table.job.project());
+    let number = task_number(&table, &n)?;
+    let project = table.job.project();
     let all = |entries: Vec<TreeEntry>| Download {
         path: None,
         digest: tree_digest(&entries),
@@ -125,7 +127,8 @@ impl Download {
     }
 
     async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
-        let (etag, bytes) = (format!("\"{}\"", self.digest), self.slices.iter().map(|slice| slice.bytes).sum());
+        let etag = format!("\"{}\"", self.digest);
+        let bytes = self.slices.iter().map(|slice| slice.bytes).sum();
         if response::etag_matches(&request.headers, &etag) {
             return Ok(response::conditional(&request.headers, &etag, response::not_modified));
         }
@@ -168,7 +171,8 @@ impl Download {
 
 /// Returns the fewest slices that make up a range of the concatenation of `slices`.
 fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
-    let (mut reads, mut start) = (Vec::<Slice>::new(), 0);
+    let mut reads = Vec::<Slice>::new();
+    let mut start = 0;
     for slice in slices {
         let [from, to] = [wanted.start, wanted.end].map(|at| at.saturating_sub(start).min(slice.bytes));
         let next = Slice { offset: slice.offset + from, bytes: to - from, ..*slice };
@@ -193,10 +197,11 @@ async fn body(
     slices: Vec<Slice>,
     expected: Option<(Digest, u64)>,
 ) -> Result<Body, ApiError> {
-    let (mut slices, rest) = (slices.into_iter(), request.rest.clone());
+    let mut slices = slices.into_iter();
+    let rest = request.rest.clone();
     let Some(first) = slices.next().filter(|_| request.method != Method::HEAD) else { return Ok(Body::empty()) };
-    let (first, broken) =
-        (read_slice(&rest, project, first).await?, |error: ApiError| io::Error::other(error.0.detail));
+    let first = read_slice(&rest, project, first).await?;
+    let broken = |error: ApiError| io::Error::other(error.0.detail);
     let others = stream::iter(slices).then(move |slice| {
         let rest = rest.clone();
         async move { read_slice(&rest, project, slice).await.map_err(broken) }

@@ -70,7 +70,8 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
     responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
-    let (wait, view) = (LongPoll::parse(&request)?, request.wait_for_consistency().await?.with_job(&id)?);
+    let wait = LongPoll::parse(&request)?;
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
     if let Some(wait) = wait {
         let job = view.find(|world| request.job(world, &id).map(|(job, _)| job))?;
         wait.until(&request, |world| world.jobs.open(job).is_none()).await;
@@ -101,7 +102,8 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
         headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow")))),
     security(("key" = ["jobs:read"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let (mut paging, wait) = (PageRequest::parse(&request, &[], false)?, LongPoll::parse(&request)?);
+    let mut paging = PageRequest::parse(&request, &[], false)?;
+    let wait = LongPoll::parse(&request)?;
     let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let (job, project) = view.find(|world| match request.job(world, &id)? {

@@ -204,7 +204,8 @@ impl Listing {
         entries: impl Iterator<Item = Result<Entry, Problem>>,
         key: impl Fn(&Entry) -> u64,
     ) -> Result<Filled, Problem> {
-        let (mut filled, mut bytes) = (Filled::default(), 0);
+        let mut filled = Filled::default();
+        let mut bytes = 0;
         for (scanned, entry) in (0..).zip(entries) {
             let entry = entry?;
             let is_admitted = self.filter.admits(rows, &entry);

@@ -22,7 +22,8 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();
     // Bounded, because exit codes and signals have 8 bits, and by `EXCEPTION_GROUPS_MAX`.
     let mut groups = BTreeMap::new();
-    let (mut complete, mut bytes) = (true, 0);
+    let mut complete = true;
+    let mut bytes = 0;
     for (scanned, row) in (0..).zip(rows.finished()?) {
         if scanned == SCAN_TASKS_MAX || bytes > SCAN_BYTES_MAX {
             complete = false;

@@ -96,7 +96,9 @@ impl TaskTable {
         request: &ApiRequest,
         query: impl Fn(Rows<'_>) -> Result<T, Problem> + Send + Sync + 'static,
     ) -> Result<T, ApiError> {
-        let (hub, store, project) = (request.hub().clone(), request.rest.blobs.clone(), self.job.project());
+        let hub = request.hub().clone();
+        let store = request.rest.blobs.clone();
+        let project = self.job.project();
         let runtime = tokio::runtime::Handle::current();
         let work = move |meter: &Meter| {
             let view = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);

@@ -69,7 +69,9 @@ pub struct ValuePage {
 impl ValuePage {
     /// Reads the page that follows `after`.
     pub fn read(rows: Rows<'_>, after: Cursor) -> Result<ValuePage, Problem> {
-        let (mut frames, mut streamed, mut cursor) = (Vec::new(), None, after);
+        let mut frames = Vec::new();
+        let mut streamed = None;
+        let mut cursor = after;
         let mut can_continue = !rows.table.is_final;
         for (count, row) in (0..).zip(rows.stored_after(after.sequence)?) {
             if count == FRAMES_MAX || frames.len() >= PAGE_BYTES_MAX || streamed.is_some() {
@@ -78,8 +80,9 @@ impl ValuePage {
             }
             let row = row?;
             cursor = Cursor { sequence: row.sequence, task_count: cursor.task_count.saturating_add(row.batch.count()) };
-            let (batch, has_succeeded, is_cancelled) =
-                (row.batch, row.has_succeeded, row.outcome == RowOutcome::Cancelled);
+            let batch = row.batch;
+            let has_succeeded = row.has_succeeded;
+            let is_cancelled = row.outcome == RowOutcome::Cancelled;
             let result = Entry::from(row).result().unwrap_or_default();
             let status = match &result.value {
                 None if is_cancelled => Status::Cancelled,

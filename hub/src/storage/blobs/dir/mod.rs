@@ -219,7 +219,8 @@ impl BlobDir {
 
     /// Makes a finished file durable at its final path.
     fn publish(&self, file: &GrowingFile, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
-        let (_pin, to) = (self.pin(*digest), self.path(digest));
+        let _pin = self.pin(*digest);
+        let to = self.path(digest);
         let parent = to.parent().expect("blob paths have a parent");
         if self.is_synced {
             file.sync_all()?;
@@ -296,7 +297,8 @@ impl BlobDir {
 
 /// Hashes a file from its current position, which must be its start, to its end.
 pub(super) fn hash_file(file: &File) -> io::Result<BlockHasher> {
-    let (mut reader, mut hasher) = (BufReader::with_capacity(READ_BYTES, file), BlockHasher::starting_at(0));
+    let mut reader = BufReader::with_capacity(READ_BYTES, file);
+    let mut hasher = BlockHasher::starting_at(0);
     while !reader.fill_buf()?.is_empty() {
         hasher.update(reader.buffer());
         reader.consume(READ_BYTES);
@@ -358,7 +360,8 @@ impl NewBlob<'_> {
     /// # Errors
     /// Fails on I/O errors.
     pub fn finish(self) -> io::Result<(Digest, u64)> {
-        let (bytes, (digest, hashes)) = (self.bytes(), self.hasher.finish_blob());
+        let bytes = self.bytes();
+        let (digest, hashes) = self.hasher.finish_blob();
         self.dir.publish(&self.file, &self.temp_file.0, &digest, &hashes)?;
         Ok((digest, bytes))
     }
@@ -413,7 +416,8 @@ impl Upload<'_> {
     }
 
     fn publish(self, expected: Option<Digest>) -> Result<(Digest, u64), UploadError> {
-        let (bytes, (found, hashes)) = (self.hasher.offset(), self.hasher.finish_blob());
+        let bytes = self.hasher.offset();
+        let (found, hashes) = self.hasher.finish_blob();
         if expected.is_some_and(|expected| expected != found) {
             fs::remove_file(&self.path)?;
             return Err(UploadError::Mismatch { found });

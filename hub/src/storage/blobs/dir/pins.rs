@@ -39,7 +39,8 @@ pub struct Pin<'d> {
 impl Drop for Pin<'_> {
     fn drop(&mut self) {
         if let Some((count, released)) = self.dir.pins().files.get_mut(&self.digest) {
-            (*count, *released) = (*count - 1, Instant::now());
+            *count -= 1;
+            *released = Instant::now();
         }
     }
 }

@@ -94,7 +94,8 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
         let all: Vec<Digest> = dir.strays(|_| false).expect("disk I/O").into_iter().collect();
         dir.remove_unpinned(&all, as_of).expect("disk I/O")
     };
-    let (idle, pinned) = (store(1), store(2));
+    let idle = store(1);
+    let pinned = store(2);
     dir.save_block_hashes(&idle, &[[0; 32]]);
     let pin = dir.pin(pinned);
     let stored = tokio::time::Instant::now();

@@ -148,7 +148,8 @@ impl Program {
     /// The first syntax or type error.
     pub fn compile(text: &str, names: Names<'_>) -> Result<Program, ExprFault> {
         let (ops, variables) = parser::parse(text, names)?;
-        let (mut height, mut stack) = (0, 0);
+        let mut height = 0;
+        let mut stack = 0;
         for op in &ops {
             height = height + 1 - op.arity();
             stack = stack.max(height);

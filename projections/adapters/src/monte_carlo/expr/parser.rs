@@ -113,7 +113,8 @@ impl<'a> Parser<'a> {
             let at = self.at;
             self.expect_type(infix.operand, left, &format!("on the left of `{symbol}`"), at)?;
             self.advance()?;
-            let (start, right_at) = (self.ops.len(), self.at);
+            let start = self.ops.len();
+            let right_at = self.at;
             let right = self.expression(infix.right)?;
             self.expect_type(infix.operand, right, &format!("on the right of `{symbol}`"), right_at)?;
             match self.literal_power(start).filter(|_| infix.op == Op::Pow) {

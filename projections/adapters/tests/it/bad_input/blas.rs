@@ -99,8 +99,10 @@ fn arrays(cases: &mut Cases, good: &Value) {
         }
     }
     let strict = with(good, "/strict", json!(true));
-    let (nan, lopsided) = (npy(&[2, 2], &[1.0, f64::NAN, 0.0, 1.0]), npy(&[2, 2], &[2.0, 1.0, 0.0, 2.0]));
-    let (nan, lopsided) = (cases.keep(&nan), cases.keep(&lopsided));
+    let nan = npy(&[2, 2], &[1.0, f64::NAN, 0.0, 1.0]);
+    let lopsided = npy(&[2, 2], &[2.0, 1.0, 0.0, 2.0]);
+    let nan = cases.keep(&nan);
+    let lopsided = cases.keep(&lopsided);
     cases.of(KIND, &strict).fields("warnings of a strict job", [("/B", nan, "", "non-finite")]);
     let factor = json!({"op": "cholesky", "A": good["A"], "strict": true});
     cases.of(KIND, &factor).fields("warnings of a strict job", [("/A", lopsided, "", "not-symmetric")]);
@@ -126,7 +128,9 @@ fn shapes(cases: &mut Cases) {
         let spec = json!({"op": op, "dtype": "f64", "A": zeros(cases, a), "B": zeros(cases, b)});
         cases.of(KIND, &spec).spec(what, spec.clone(), at, "shape-mismatch");
     }
-    let (a, b, c) = (zeros(cases, &[2, 3]), zeros(cases, &[4, 3]), zeros(cases, &[4, 2]));
+    let a = zeros(cases, &[2, 3]);
+    let b = zeros(cases, &[4, 3]);
+    let c = zeros(cases, &[4, 2]);
     let spec = json!({"op": "gemm", "dtype": "f64", "A": a, "B": b, "transB": true, "beta": 1, "C": c});
     cases.of(KIND, &spec).spec("wrong shape of C", spec.clone(), "/C", "shape-mismatch");
     let factor = json!({"op": "cholesky", "dtype": "f64", "A": zeros(cases, &[3, 2])});
@@ -145,7 +149,8 @@ fn shapes(cases: &mut Cases) {
 }
 
 fn tiles(cases: &mut Cases) {
-    let (column, row) = (npy_f32(&[3000, 1], &[0.0; 3000]), npy_f32(&[1, 3000], &[0.0; 3000]));
+    let column = npy_f32(&[3000, 1], &[0.0; 3000]);
+    let row = npy_f32(&[1, 3000], &[0.0; 3000]);
     let outer = json!({"op": "gemm", "dtype": "f32", "A": cases.keep(&column), "B": cases.keep(&row)});
     cases.of(KIND, &outer).fields(
         "tiles beyond the limits",

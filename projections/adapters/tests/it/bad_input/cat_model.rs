@@ -10,7 +10,8 @@ const STORM: &str = "a,0,0,25,-79,125,930,1010,\na,1,6,25.4,-80.3,145,922,1010,9
 const EXPOSURE: &str = "lat,lon,value\n25.7,-80.2,1000000\n26.1,-80.1,250000.5\n";
 
 pub fn add(cases: &mut Cases) {
-    let (tracks, exposure) = (storms(cases, STORM), cases.keep(EXPOSURE.as_bytes()));
+    let tracks = storms(cases, STORM);
+    let exposure = cases.keep(EXPOSURE.as_bytes());
     let good = json!({"tracks": tracks, "tracks_format": "csv", "exposure": exposure, "members": 3, "dt_h": null,
         "wind": "H08", "wind_threshold": 17.5, "years": 10, "return_periods": [10, 50], "seed": 42,
         "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7},

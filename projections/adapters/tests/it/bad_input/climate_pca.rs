@@ -21,7 +21,8 @@ pub fn add(cases: &mut Cases) {
     numbers(cases, &good);
     let file = netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
     let mut good = with(&with(&good, "/layout", json!("netcdf")), "/var", json!("t"));
-    (good["lat"], good["mask"]) = (json!("from_file"), json!("fill"));
+    good["lat"] = json!("from_file");
+    good["mask"] = json!("fill");
     good["members"] = json!([cases.keep(&file)]);
     files(cases, &good, &file);
     variables(cases, &good);
@@ -117,7 +118,9 @@ fn arrays(cases: &mut Cases, good: &Value) {
 fn numbers(cases: &mut Cases, good: &Value) {
     let what = "too many modes";
     let members = |cases: &Cases, count: u64| json!([kept(cases, &[count, 4, 5], &field(count, 4, 5, 1))]);
-    let (one, three, five) = (members(cases, 1), members(cases, 3), members(cases, 5));
+    let one = members(cases, 1);
+    let three = members(cases, 3);
+    let five = members(cases, 5);
     let mut of = cases.of(KIND, good);
     of.fields("one sample", [("/members", one, "", "too-few-samples")]);
     of.spec(what, with(good, "/members", three), "/modes", "out-of-range");

@@ -103,7 +103,8 @@ fn specs(cases: &mut Cases, good: &Value) {
 }
 
 fn containers(cases: &mut Cases, good: &Value) {
-    let (what, webm) = ("codec not supported by the container", with(good, "/container", json!("webm")));
+    let what = "codec not supported by the container";
+    let webm = with(good, "/container", json!("webm"));
     cases.of(KIND, good).spec(what, webm.clone(), "/video/codec", "unsupported-codec");
     let aac = with(&with(&webm, "/video/codec", json!("libvpx-vp9")), "/audio", json!([{"track": 0, "codec": "aac"}]));
     cases.of(KIND, good).spec(what, aac, "/audio/0/codec", "unsupported-codec");

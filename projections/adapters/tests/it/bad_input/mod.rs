@@ -93,7 +93,8 @@ impl Variations<'_> {
 
     /// Adds the valid spec with an invalid `shard_cells`.
     fn shard_cells(&mut self, cells: u64, code: &'static str) {
-        let (what, pointer) = ("invalid shard_cells", String::from("/shard_cells"));
+        let what = "invalid shard_cells";
+        let pointer = String::from("/shard_cells");
         let spec = self.good.clone();
         self.cases.rejected.push(Rejected { what, kind: self.kind, spec, shard_cells: Some(cells), pointer, code });
     }

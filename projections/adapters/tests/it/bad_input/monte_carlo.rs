@@ -140,7 +140,8 @@ fn options(cases: &mut Cases) {
 fn outputs(cases: &mut Cases) {
     let mut good = spec("european", option(json!({})));
     good["outputs"] = json!(["mean", "hist", "quantiles"]);
-    (good["hist"], good["quantiles"]) = (json!({"edges": [0.0, 10.0]}), json!([0.5]));
+    good["hist"] = json!({"edges": [0.0, 10.0]});
+    good["quantiles"] = json!([0.5]);
     let mut of = cases.of(KIND, &good);
     of.fields(
         "unsorted, duplicate or non-finite edges",

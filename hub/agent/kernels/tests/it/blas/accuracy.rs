@@ -50,7 +50,8 @@ fn assert_warnings(spec: Value, blobs: &MemoryBlobs, expected: &[&str]) {
 #[test]
 fn non_finite_inputs_are_located() {
     let blobs = &MemoryBlobs::default();
-    let (a, b) = (npy(blobs, &[2, 2], &[1.0; 4]), npy(blobs, &[3, 2], &[1.0, 1.0, 1.0, f64::NAN, f64::INFINITY, 1.0]));
+    let a = npy(blobs, &[2, 2], &[1.0; 4]);
+    let b = npy(blobs, &[3, 2], &[1.0, 1.0, 1.0, f64::NAN, f64::INFINITY, 1.0]);
     let expected = ["B has 2 NaN or infinite values (the first at row 1, column 1)", "the output has 4 NaN"];
     assert_warnings(json!({"A": a, "B": b, "transB": true}), blobs, &expected);
 }
@@ -69,7 +70,8 @@ fn overflow_and_underflow_are_reported() {
         assert_warnings(spec, blobs, &[]);
     }
     // The terms overflow f32, but they cancel.
-    let (a, b) = (npy(blobs, &[1, 2], &[1e30f32, 1e30]), npy(blobs, &[2, 1], &[1e30f32, -1e30]));
+    let a = npy(blobs, &[1, 2], &[1e30f32, 1e30]);
+    let b = npy(blobs, &[2, 1], &[1e30f32, -1e30]);
     assert_warnings(json!({"A": a, "B": b}), blobs, &[]);
 }
 

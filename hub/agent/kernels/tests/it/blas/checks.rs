@@ -24,7 +24,8 @@ enum Outcome {
 
 /// Runs a job in which `alter` changes the encoded tiles of these stages and shards.
 fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn(Vec<u8>) -> Vec<u8>) -> Outcome {
-    let (spec, mut is_altered) = (&Blas.check_spec(job, None).expect("valid spec").spec, false);
+    let spec = &Blas.check_spec(job, None).expect("valid spec").spec;
+    let mut is_altered = false;
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     loop {
         let past = JobProgress { spec, stages: &forge_conformance::finished_stages(&done) };
@@ -77,7 +78,8 @@ fn assert_errors_are_detected<T: Real>(spec: &Value, place: (usize, u32), cols: 
     for (at, change) in everywhere.into_iter().enumerate() {
         assert_eq!(outcome(change), Outcome::TileRejected, "change {at} at {place:?} of {spec}");
     }
-    let (error, row) = (10.0 * T::DTYPE.epsilon().sqrt(), 3 * cols);
+    let error = 10.0 * T::DTYPE.epsilon().sqrt();
+    let row = 3 * cols;
     let locally: [Change<'_>; 6] = [
         &|t| t[row + 1] += error,
         &|t| (t[row], t[row + 2]) = (t[row] + error, t[row + 2] - error),
@@ -92,7 +94,8 @@ fn assert_errors_are_detected<T: Real>(spec: &Value, place: (usize, u32), cols: 
 }
 
 fn wrong_tiles_are_detected<T: Real>() {
-    let (rng, blobs) = (&mut SplitMix64(11), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(11);
+    let blobs = &MemoryBlobs::default();
     let mut random = |shape: &[u64]| npy(blobs, shape, &rng.matrix::<T>(shape.iter().product::<u64>() as usize));
     let gemm = json!({"alpha": 1.25, "beta": -0.5, "A": random(&[40, 64]), "B": random(&[64, 33]), "C": random(&[40, 33]),
         "tile": [20, 20]});
@@ -121,7 +124,8 @@ fn wrong_tiles_never_reach_the_client() {
 
 #[test]
 fn a_row_with_nan_does_not_hide_errors_in_other_rows() {
-    let (rng, blobs) = (&mut SplitMix64(13), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(13);
+    let blobs = &MemoryBlobs::default();
     let mut a = rng.matrix::<f64>(20 * 12);
     a[5 * 12 + 2] = f64::NAN;
     let spec = json!({"A": npy(blobs, &[20, 12], &a), "B": npy(blobs, &[12, 16], &rng.matrix::<f64>(12 * 16))});
@@ -130,9 +134,12 @@ fn a_row_with_nan_does_not_hide_errors_in_other_rows() {
 
 #[test]
 fn a_column_with_nan_does_not_hide_errors_in_other_columns() {
-    let (rng, blobs) = (&mut SplitMix64(14), &MemoryBlobs::default());
-    let (a, mut b) = (npy(blobs, &[20, 12], &rng.matrix::<f64>(20 * 12)), rng.matrix::<f64>(12 * 16));
-    (b[5 * 16 + 7], b[9]) = (f64::NAN, f64::INFINITY);
+    let rng = &mut SplitMix64(14);
+    let blobs = &MemoryBlobs::default();
+    let a = npy(blobs, &[20, 12], &rng.matrix::<f64>(20 * 12));
+    let mut b = rng.matrix::<f64>(12 * 16);
+    b[5 * 16 + 7] = f64::NAN;
+    b[9] = f64::INFINITY;
     let flipped = npy(blobs, &[16, 12], &super::transposed(12, 16, &b));
     for spec in [json!({"A": a, "B": npy(blobs, &[12, 16], &b)}), json!({"A": a, "B": flipped, "transB": true})] {
         assert_errors_are_detected::<f64>(&spec, (0, 0), 16, blobs);
@@ -141,7 +148,8 @@ fn a_column_with_nan_does_not_hide_errors_in_other_columns() {
 
 #[test]
 fn a_huge_entry_does_not_hide_errors_elsewhere() {
-    let (rng, blobs) = (&mut SplitMix64(17), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(17);
+    let blobs = &MemoryBlobs::default();
     for huge in [1e20, -1e200, f64::MAX] {
         let mut random = |rows: usize, cols: usize, is_huge| {
             let mut entries = rng.matrix::<f64>(rows * cols);
@@ -172,7 +180,8 @@ fn a_huge_entry_does_not_hide_errors_elsewhere() {
 
 #[test]
 fn wrong_tiles_of_a_large_product_are_traced() {
-    let (rng, blobs) = (&mut SplitMix64(15), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(15);
+    let blobs = &MemoryBlobs::default();
     let mut random = |shape: &[u64]| npy(blobs, shape, &rng.matrix::<f64>(shape.iter().product::<u64>() as usize));
     // The sign of one entry below the diagonal of a tile with five columns.
     let negate = |mut raw: Vec<u8>| {
@@ -195,7 +204,10 @@ fn wrong_tiles_of_a_large_product_are_traced() {
 fn honest<T: Real>(rng: &mut SplitMix64) {
     let blobs = &MemoryBlobs::default();
     let mut side = |most: u64| 1 + rng.next() % most;
-    let (m, k, n, kind) = (side(12), side(100), side(12), side(5));
+    let m = side(12);
+    let k = side(100);
+    let n = side(12);
+    let kind = side(5);
     let exponent_max = T::DTYPE.max_finite().log2();
     let mut data = |shape: [u64; 2]| {
         let scale = (rng.signed::<f64>() * exponent_max).exp2();
@@ -209,7 +221,9 @@ fn honest<T: Real>(rng: &mut SplitMix64) {
         };
         npy(blobs, &shape, &(0..shape[0] * shape[1]).map(|at| T::from_f64(one(at))).collect::<Vec<T>>())
     };
-    let (a, b, c) = (data([m, k]), data([k, n]), data([m, n]));
+    let a = data([m, k]);
+    let b = data([k, n]);
+    let c = data([m, n]);
     let mut scalar = || [0.0, 1.0, 0.3, -0.9, 1e-300, 1e30][rng.next() as usize % 6];
     let product = json!({"alpha": scalar(), "beta": scalar(), "A": a, "B": b, "C": c});
 

@@ -54,14 +54,16 @@ fn stage_encodings(spec: Value, blobs: &MemoryBlobs) -> String {
 
 #[test]
 fn encodings_match_golden_files() {
-    let (rng, blobs) = (&mut SplitMix64(77), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(77);
+    let blobs = &MemoryBlobs::default();
     let gemm = json!({"op": "gemm", "dtype": "f32", "alpha": 0.5, "beta": -1, "transB": true, "tile": [2, 3],
         "A": npy(blobs, &[3, 4], &rng.matrix::<f32>(12)), "B": npy(blobs, &[5, 4], &rng.matrix::<f32>(20)),
         "C": npy(blobs, &[3, 5], &rng.matrix::<f32>(15))});
     let factor = json!({"op": "cholesky", "dtype": "f64", "tile": [2, 2],
         "A": npy(blobs, &[5, 5], &definite::<f64>(rng, 5))});
     for (name, spec) in [("gemm", gemm), ("cholesky", factor)] {
-        let (path, found) = (format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")), stage_encodings(spec, blobs));
+        let path = format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+        let found = stage_encodings(spec, blobs);
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(&path, &found).expect("the golden file is writable");
         }

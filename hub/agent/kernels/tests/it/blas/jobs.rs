@@ -15,10 +15,16 @@ fn word<T: Real>() -> &'static str {
 }
 
 fn gemm_in<T: Real>() {
-    let (m, k, n) = (17, 23, 13);
-    let (rng, blobs) = (&mut SplitMix64(1), &MemoryBlobs::default());
-    let (a, b, c) = (rng.matrix::<T>(m * k), rng.matrix::<T>(k * n), rng.matrix::<T>(m * n));
-    let (at, bt) = (transposed(m, k, &a), transposed(k, n, &b));
+    let m = 17;
+    let k = 23;
+    let n = 13;
+    let rng = &mut SplitMix64(1);
+    let blobs = &MemoryBlobs::default();
+    let a = rng.matrix::<T>(m * k);
+    let b = rng.matrix::<T>(k * n);
+    let c = rng.matrix::<T>(m * n);
+    let at = transposed(m, k, &a);
+    let bt = transposed(k, n, &b);
     let [m64, k64, n64] = [m, k, n].map(|x| x as u64);
     let a_of = [npy(blobs, &[m64, k64], &a), npy(blobs, &[k64, m64], &at)];
     let b_of = [npy(blobs, &[k64, n64], &b), npy(blobs, &[n64, k64], &bt)];
@@ -39,9 +45,12 @@ fn gemm_matches_the_reference_for_any_tiling_and_transposition() {
 }
 
 fn syrk_in<T: Real>() {
-    let (n, k) = (19, 11);
-    let (rng, blobs) = (&mut SplitMix64(2), &MemoryBlobs::default());
-    let (a, mut c) = (rng.matrix::<T>(n * k), rng.matrix::<T>(n * n));
+    let n = 19;
+    let k = 11;
+    let rng = &mut SplitMix64(2);
+    let blobs = &MemoryBlobs::default();
+    let a = rng.matrix::<T>(n * k);
+    let mut c = rng.matrix::<T>(n * n);
     let at = transposed(n, k, &a);
     let given = npy(blobs, &[n as u64, n as u64], &c);
     for (row, col) in (0..n).flat_map(|row| (0..row).map(move |col| (row, col))) {
@@ -63,8 +72,11 @@ fn syrk_is_gemm_with_the_lower_triangle_mirrored() {
 
 #[test]
 fn gemv_is_gemm_of_one_column() {
-    let (rng, blobs) = (&mut SplitMix64(3), &MemoryBlobs::default());
-    let (a, b, c) = (rng.matrix::<f64>(31 * 9), rng.matrix::<f64>(9), rng.matrix::<f64>(31));
+    let rng = &mut SplitMix64(3);
+    let blobs = &MemoryBlobs::default();
+    let a = rng.matrix::<f64>(31 * 9);
+    let b = rng.matrix::<f64>(9);
+    let c = rng.matrix::<f64>(31);
     let spec = json!({"op": "gemv", "dtype": "f64", "alpha": 2, "beta": 1, "A": npy(blobs, &[31, 9], &a),
         "B": npy(blobs, &[9], &b), "C": npy(blobs, &[31], &c)});
     every_tile(spec, &tiles(), blobs, &gemm([31, 9, 1], &a, &b, 2.0, 1.0, &c));
@@ -75,13 +87,19 @@ fn gemv_is_gemm_of_one_column() {
 
 #[test]
 fn gemm_batched_is_a_gemm_along_the_first_axis() {
-    let (rng, blobs) = (&mut SplitMix64(4), &MemoryBlobs::default());
-    let (products, m, k, n) = (9, 4, 6, 5);
+    let rng = &mut SplitMix64(4);
+    let blobs = &MemoryBlobs::default();
+    let products = 9;
+    let m = 4;
+    let k = 6;
+    let n = 5;
     let a = rng.matrix::<f32>(products * m * k);
     let b = rng.matrix::<f32>(products * k * n);
     let c = rng.matrix::<f32>(products * m * n);
     let one = |p: usize| {
-        let (a, b, c) = (&a[p * m * k..][..m * k], &b[p * k * n..][..k * n], &c[p * m * n..][..m * n]);
+        let a = &a[p * m * k..][..m * k];
+        let b = &b[p * k * n..][..k * n];
+        let c = &c[p * m * n..][..m * n];
         gemm([m, k, n], a, b, 0.5, 0.25, c)
     };
     let expected: Vec<f32> = (0..products).flat_map(one).collect();
@@ -92,7 +110,8 @@ fn gemm_batched_is_a_gemm_along_the_first_axis() {
 
 fn cholesky_in<T: Real>() {
     let n = 41;
-    let (rng, blobs) = (&mut SplitMix64(5), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(5);
+    let blobs = &MemoryBlobs::default();
     let mut a = definite::<T>(rng, n);
     let expected = cholesky(n, &a);
     // Entries above the diagonal must be ignored.
@@ -111,7 +130,8 @@ fn cholesky_matches_the_reference_for_any_tiling() {
 
 #[test]
 fn matrix_that_is_not_positive_definite_fails_the_job() {
-    let (rng, blobs) = (&mut SplitMix64(6), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(6);
+    let blobs = &MemoryBlobs::default();
     for (at, value) in [(0, -1.0), (11, 0.0), (19, f64::NAN), (19, f64::INFINITY), (5, -1e300)] {
         let mut a = definite::<f64>(rng, 20);
         a[at * 20 + at] = value;
@@ -127,8 +147,10 @@ fn matrix_that_is_not_positive_definite_fails_the_job() {
 
 #[test]
 fn arrays_in_fortran_order_are_read() {
-    let (rng, blobs) = (&mut SplitMix64(7), &MemoryBlobs::default());
-    let (a, b) = (rng.matrix::<f64>(6 * 4), rng.matrix::<f64>(4 * 5));
+    let rng = &mut SplitMix64(7);
+    let blobs = &MemoryBlobs::default();
+    let a = rng.matrix::<f64>(6 * 4);
+    let b = rng.matrix::<f64>(4 * 5);
     let fortran = |rows: usize, cols: usize, x: &[f64]| {
         let c_order =
             blobs.get(&npy(blobs, &[rows as u64, cols as u64], &transposed(rows, cols, x)).parse().expect("a digest"));
@@ -152,8 +174,10 @@ fn arrays_in_fortran_order_are_read() {
 
 #[test]
 fn outputs_longer_than_the_vectors_of_the_check_are_accepted() {
-    let (rng, blobs) = (&mut SplitMix64(9), &MemoryBlobs::default());
-    let (long, short) = (rng.matrix::<f64>(33_000), rng.matrix::<f64>(1));
+    let rng = &mut SplitMix64(9);
+    let blobs = &MemoryBlobs::default();
+    let long = rng.matrix::<f64>(33_000);
+    let short = rng.matrix::<f64>(1);
     for (m, n, a, b) in [(33_000, 1, &long, &short), (1, 33_000, &short, &long)] {
         let spec = json!({"A": npy(blobs, &[m as u64, 1], a), "B": npy(blobs, &[1, n as u64], b)});
         every_tile(spec, &[json!(null)], blobs, &gemm([m, 1, n], a, b, 1.0, 0.0, &[]));
@@ -162,10 +186,14 @@ fn outputs_longer_than_the_vectors_of_the_check_are_accepted() {
 
 #[test]
 fn integers_are_exact() {
-    let (rng, blobs) = (&mut SplitMix64(8), &MemoryBlobs::default());
+    let rng = &mut SplitMix64(8);
+    let blobs = &MemoryBlobs::default();
     let mut integers = |count: usize| -> Vec<f64> { (0..count).map(|_| (rng.next() % 2001) as f64 - 1000.0).collect() };
-    let (m, k, n) = (24, 50, 18);
-    let (a, b) = (integers(m * k), integers(k * n));
+    let m = 24;
+    let k = 50;
+    let n = 18;
+    let a = integers(m * k);
+    let b = integers(k * n);
     let dot = |i: usize, j: usize| (0..k).map(|l| a[i * k + l] as i64 * b[l * n + j] as i64).sum::<i64>() as f64;
     let expected: Vec<f64> = (0..m * n).map(|at| dot(at / n, at % n)).collect();
     let spec = json!({"op": "gemm", "dtype": "f64", "A": npy(blobs, &[24, 50], &a), "B": npy(blobs, &[50, 18], &b)});
@@ -176,8 +204,8 @@ fn integers_are_exact() {
 fn unused_operands_do_not_propagate_nan() {
     let blobs = &MemoryBlobs::default();
     let nan = npy(blobs, &[2, 2], &[f64::NAN; 4]);
-    let (a, zero) =
-        (npy(blobs, &[2, 2], &[1.0, 2.0, 3.0, 4.0]), npy(blobs, &[2, 2], &[-0.0, 1.0, f64::INFINITY, -3.0]));
+    let a = npy(blobs, &[2, 2], &[1.0, 2.0, 3.0, 4.0]);
+    let zero = npy(blobs, &[2, 2], &[-0.0, 1.0, f64::INFINITY, -3.0]);
     let entries = |spec: Value| conforming::<f64>(spec, blobs).1;
     let beta_0 = entries(json!({"op": "gemm", "dtype": "f64", "A": a, "B": a, "C": nan, "beta": 0}));
     assert_eq!(beta_0, [7.0, 10.0, 15.0, 22.0]);
@@ -208,7 +236,8 @@ fn nan_is_canonical_and_infinities_follow_ieee_754() {
 #[test]
 fn empty_inner_dimension_yields_zeros_or_c() {
     let blobs = &MemoryBlobs::default();
-    let (a, b) = (npy::<f32>(blobs, &[3, 0], &[]), npy::<f32>(blobs, &[0, 2], &[]));
+    let a = npy::<f32>(blobs, &[3, 0], &[]);
+    let b = npy::<f32>(blobs, &[0, 2], &[]);
     let (_, zeros) = conforming::<f32>(json!({"op": "gemm", "dtype": "f32", "A": a, "B": b}), blobs);
     assert!(zeros.len() == 6 && zeros.iter().all(|x| x.to_bits() == 0));
     let c = npy(blobs, &[3, 2], &[1.0f32, 2.0, 3.0, 4.0, 5.0, 6.0]);
@@ -245,7 +274,8 @@ fn all_unused_fields_are_reported_together() {
 #[test]
 fn tiles_at_the_limits_are_accepted() {
     let blobs = &MemoryBlobs::default();
-    let (column, row) = (npy(blobs, &[3000, 1], &[0.0f32; 3000]), npy(blobs, &[1, 3000], &[0.0f32; 3000]));
+    let column = npy(blobs, &[3000, 1], &[0.0f32; 3000]);
+    let row = npy(blobs, &[1, 3000], &[0.0f32; 3000]);
     for tile in [json!([12, 12]), json!(null)] {
         let spec = json!({"op": "gemm", "dtype": "f32", "A": column, "B": row, "tile": tile});
         let checked = Blas.check_spec(&spec, None).expect("valid spec").spec;
@@ -303,7 +333,8 @@ fn c_is_added_unless_beta_says_otherwise() {
 #[test]
 fn a_vector_or_a_transposed_operand_gets_a_hint() {
     let blobs = &MemoryBlobs::default();
-    let (a, b) = (npy(blobs, &[2, 3], &[0.0; 6]), npy(blobs, &[4, 3], &[0.0; 12]));
+    let a = npy(blobs, &[2, 3], &[0.0; 6]);
+    let b = npy(blobs, &[4, 3], &[0.0; 12]);
     for (b, hint) in [(b, "`transB=true`"), (npy(blobs, &[3], &[0.0; 3]), "`op=gemv`")] {
         let spec = Blas.check_spec(&json!({"A": a, "B": b}), None).expect("valid spec").spec;
         let fix = Blas.check_inputs(&spec, blobs).expect_err("the shapes do not match").remove(0).fix;

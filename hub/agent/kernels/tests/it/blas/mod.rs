@@ -141,7 +141,8 @@ fn conforming_with_cost<T: Real>(spec: Value, blobs: &MemoryBlobs) -> (String, V
 
 /// Runs a job with each tile size, and asserts that all produce the same document and the expected entries.
 pub fn every_tile<T: Real>(mut spec: Value, tiles: &[Value], blobs: &MemoryBlobs, expected: &[T]) {
-    let (mut first, mut first_cost) = (None, None);
+    let mut first = None;
+    let mut first_cost = None;
     for tile in tiles {
         spec["tile"] = tile.clone();
         let (document, entries, cost) = conforming_with_cost::<T>(spec.clone(), blobs);

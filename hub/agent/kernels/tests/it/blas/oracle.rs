@@ -37,10 +37,13 @@ fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
         let entries: Vec<T> = matrix(kind, number("seed") + at, shape.iter().product());
         json!(npy(blobs, shape, &entries))
     };
-    (spec["alpha"], spec["beta"]) = (row["alpha"].clone(), row["beta"].clone());
+    spec["alpha"] = row["alpha"].clone();
+    spec["beta"] = row["beta"].clone();
     match (row["op"].as_str().expect("a string"), *shape.as_slice().first_chunk().expect("three axes")) {
         ("gemm", [m, k, n]) => {
-            (spec["A"], spec["B"], spec["C"]) = (keep(0, &[m, k]), keep(1, &[k, n]), keep(2, &[m, n]));
+            spec["A"] = keep(0, &[m, k]);
+            spec["B"] = keep(1, &[k, n]);
+            spec["C"] = keep(2, &[m, n]);
         }
         ("syrk", [m, k, _]) => (spec["A"], spec["C"]) = (keep(0, &[m, k]), keep(2, &[m, m])),
         ("gemv", [m, k, n]) => {
@@ -49,7 +52,9 @@ fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
                 let all: Vec<T> = matrix(kind, number("seed") + at, rows * n);
                 json!(npy(blobs, &[rows], &all.into_iter().step_by(n as usize).collect::<Vec<T>>()))
             };
-            (spec["A"], spec["B"], spec["C"]) = (keep(0, &[m, k]), column(1, k), column(2, m));
+            spec["A"] = keep(0, &[m, k]);
+            spec["B"] = column(1, k);
+            spec["C"] = column(2, m);
         }
         (_, [batch, m, k]) => (spec["A"], spec["B"]) = (keep(0, &[batch, m, k]), keep(1, &[batch, k, shape[3]])),
     }

@@ -15,7 +15,9 @@ const EXPOSURE: &str = "lat,lon,value,deductible\n25.7,-80.2,1000000,5000\n26.1,
 /// Renders each stage's plan and its first shard's payload, result and accumulator, then the result document.
 fn encodings() -> String {
     let mut spec = base_spec();
-    (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(null), json!("H10"));
+    spec["years_simulated"] = json!(25);
+    spec["dt_h"] = json!(null);
+    spec["wind"] = json!("H10");
     let job = Job::new(TRACKS, EXPOSURE, spec);
     let adapter = Registry.newest("cat_model").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, Some(5)).expect("valid spec").spec;

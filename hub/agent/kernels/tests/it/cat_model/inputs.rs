@@ -113,7 +113,8 @@ fn a_central_pressure_above_the_environment_causes_a_warning() {
 #[test]
 fn statistics_are_null_with_too_few_years_or_members() {
     let (_, document) = run(TRACKS, EXPOSURE, |spec| {
-        (spec["members"], spec["years_simulated"]) = (json!(0), json!(30));
+        spec["members"] = json!(0);
+        spec["years_simulated"] = json!(30);
     });
     assert_eq!(document["aal_stderr"], json!({"value": null, "bits": "0x7ff8000000000000"}));
     assert_eq!(document["aep"][1]["high"], json!({"value": null, "bits": "0x7ff0000000000000"}));
@@ -132,12 +133,14 @@ fn all_track_formats_produce_the_same_result() {
         ("19920824", "1200", 25.6, -81.2, 110, 951),
         ("19920824", "1800", 25.8, -83.1, 115, 947),
     ];
-    let (mut csv, mut hurdat2) = (HEADER.to_string(), String::from("AL041992,             ANDREW,      4,\r\n"));
+    let mut csv = HEADER.to_string();
+    let mut hurdat2 = String::from("AL041992,             ANDREW,      4,\r\n");
     let mut demo = String::from("cgps_lat,cgps_lon,gen_basin,ibtracsID,isotime,pcen,penv,rmax,tint,vmax\n");
     let mut basin = String::from("SID,BASIN,ISO_TIME,LAT,LON,WMO_WIND,WMO_PRES,USA_WIND,USA_PRES,USA_RMW\n");
     basin.push_str(" , , ,degrees_north,degrees_east,kts,mb,kts,mb,nmile\n");
     for (i, (date, time, lat, lon, wind, pressure)) in nodes.into_iter().enumerate() {
-        let (west, hour) = (-lon, &time[..2]);
+        let west = -lon;
+        let hour = &time[..2];
         let iso = format!("{}-{}-{} {hour}:00:00", &date[..4], &date[4..6], &date[6..]);
         csv += &format!("AL041992,{i},6,{lat},{lon},{wind},{pressure},1010,0\n");
         hurdat2 += &format!("{date}, {time},  , HU, {lat:.1}N,  {west:.1}W, {wind:3}, {pressure:4}, -999, -999,\r\n");

@@ -21,7 +21,8 @@ fn padded(table: &str) -> String {
 #[test]
 fn result_does_not_depend_on_who_parses() {
     let mut spec = base_spec();
-    (spec["years_simulated"], spec["dt_h"]) = (json!(20), Value::Null);
+    spec["years_simulated"] = json!(20);
+    spec["dt_h"] = Value::Null;
     let exposure = "lat,lon,value,deductible\n25.7,-80.2,1000000,5000\n";
     let tracks = &TRACKS[..TRACKS.find("south").expect("the second track")];
     let large = Job::new(&padded(tracks), exposure, spec.clone());
@@ -97,7 +98,8 @@ fn wrong_outcome_of_parsing_is_flagged_or_refused() {
         let Payload::Events { tracks, exposure, .. } = &mut payload else {
             panic!("small files need no parsing stage")
         };
-        (tracks.wind_max, exposure.total_value) = (tracks.wind_max * factors.0, exposure.total_value * factors.1);
+        tracks.wind_max = tracks.wind_max * factors.0;
+        exposure.total_value = exposure.total_value * factors.1;
         let outcome = kernel::run(&encode(&payload), &mut MemoryHost::new(&small.blobs));
         assert!(matches!(outcome, Err(Stop::Failed { code: "blob-unreadable", .. })), "{outcome:?}");
     }

@@ -46,7 +46,8 @@ impl Job {
 
     fn bench(&self, groupings: &[Option<u64>]) -> TestJob<'_> {
         let adapter = Registry.newest("cat_model").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
-        let (spec, groupings) = (self.spec.clone(), groupings.to_vec());
+        let spec = self.spec.clone();
+        let groupings = groupings.to_vec();
         TestJob { adapter, spec, groupings, blobs: &self.blobs, run: &kernel::run }
     }
 
@@ -123,7 +124,8 @@ fn event_losses_match_the_python_oracle() {
         let job = Job::new(TRACKS, EXPOSURE, case["spec"].clone());
         let document = job.run();
         near(float(&document["total_value"]["value"]), float(&case["total_value"]), "total value");
-        let (rows, expected) = (job.rows(&document), case["rows"].as_array().expect("rows"));
+        let rows = job.rows(&document);
+        let expected = case["rows"].as_array().expect("rows");
         assert_eq!((rows.len(), document["cells"].as_u64()), (expected.len(), Some(expected.len() as u64)));
         for (row, expected) in rows.iter().zip(expected) {
             let ids = [row.track, row.member, row.points_hit].map(f64::from);
@@ -146,8 +148,10 @@ fn curves_match_the_python_oracle() {
                 assert_eq!(document[list][i]["return_period"], expected["return_period"]);
                 near(value(list, i, "loss"), float(&expected[list]), list);
             }
-            let (low, high) = (value("aep", i, "low"), value("aep", i, "high"));
-            let (panjer, width) = (float(&expected["panjer"]), float(&expected["width"]));
+            let low = value("aep", i, "low");
+            let high = value("aep", i, "high");
+            let panjer = float(&expected["panjer"]);
+            let width = float(&expected["width"]);
             assert!(low <= value("aep", i, "loss") && value("aep", i, "loss") <= high);
             // Panjer's recursion rounds each loss to 1/2000 of the largest, and a year can have several.
             assert!(
@@ -167,7 +171,9 @@ fn winds_and_losses_match_climada() {
     for (wind, expected) in oracle["models"].as_object().expect("models") {
         for kind in ["analytic", "table"] {
             let mut spec = base_spec();
-            (spec["members"], spec["wind"], spec["wind_threshold"]) = (json!(0), json!(wind), json!(0));
+            spec["members"] = json!(0);
+            spec["wind"] = json!(wind);
+            spec["wind_threshold"] = json!(0);
             if kind == "table" {
                 spec["vulnerability"] = json!({"kind": "table", "v": oracle["v"], "mdr": oracle["mdr"]});
             }

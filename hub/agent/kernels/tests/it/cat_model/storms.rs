@@ -12,7 +12,8 @@ const KIMBERLEY: &str = "lat,lon,value\n-15.7,126.3,1000000\n-15.3,126.3,3000000
 /// A cyclone off Western Australia that moves 160 km every six hours, with these further columns.
 fn cyclone(columns: &str, fields: &str) -> String {
     let row = |i: u32| {
-        let (lat, lon) = (-15.2 - 0.2 * f64::from(i), 128.5 - 1.5 * f64::from(i));
+        let lat = -15.2 - 0.2 * f64::from(i);
+        let lon = 128.5 - 1.5 * f64::from(i);
         format!("X,2020-01-01 {:02}:00:00,{lat:.1},{lon},{fields}\n", 6 * i)
     };
     format!("SID,ISO_TIME,LAT,LON,{columns}\n{}", (0..4).map(row).collect::<String>())
@@ -156,7 +157,8 @@ fn storm_catalogue_has_its_own_units_and_years() {
 fn length_of_the_record_is_inferred_and_cross_checked() {
     let one = cyclone("usa_pres", "930");
     let two = one.clone() + &one.replace("X,2020", "Y,1991");
-    let (inferred, given) = (run(&two, json!({})), run(&two, json!({"years": 30, "return_periods": [30, 31]})));
+    let inferred = run(&two, json!({}));
+    let given = run(&two, json!({"years": 30, "return_periods": [30, 31]}));
     assert_eq!((&inferred["years"], &inferred["aal"]), (&json!(30.0), &given["aal"]));
     assert!(warning(&inferred, "the tracks span 30 years").is_some() && warning(&given, "span").is_none());
     assert!(warning(&given, "too short for return periods of 31 years").is_some(), "{given}");

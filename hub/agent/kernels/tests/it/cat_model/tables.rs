@@ -144,7 +144,8 @@ fn interleaved_storms_are_separated() {
     let rows = |lon: f64, id: &'static str| {
         noaa("", move |time, lat, _, wind, pres| format!("{id},{time},{lat},{lon},{wind},{pres}\n"))
     };
-    let (a, b) = (rows(-89.6, "a"), rows(-60.0, "b"));
+    let a = rows(-89.6, "a");
+    let b = rows(-60.0, "b");
     let mixed: String = a.lines().zip(b.lines()).skip(1).map(|(a, b)| format!("{a}\n{b}\n")).collect();
     let of = |rows: &str| job("auto", format!("sid,iso_time,lat,lon,usa_wind,usa_pres{rows}").as_bytes(), GULF).run();
     assert_eq!(of(&format!("\n{mixed}")), of(&format!("{a}{}", b.trim_start())));
@@ -160,7 +161,8 @@ fn six_hourly_pressures_are_interpolated() {
         });
         job("ibtracs", text.as_bytes(), GULF)
     };
-    let (whole, gaps) = (document_and_warnings(&of(false)), document_and_warnings(&of(true)));
+    let whole = document_and_warnings(&of(false));
+    let gaps = document_and_warnings(&of(true));
     // 918 lies between 913 and 923.
     assert_eq!(gaps.0, whole.0);
     assert!(
@@ -232,7 +234,8 @@ fn rates_can_be_a_npy_blob() {
     let tracks = TRACKS.lines().skip(1).filter(|line| line.split(',').nth(1) == Some("0")).count();
     let rates: Vec<f64> = (0..tracks).map(|i| 0.01 + i as f64 / 64.0).collect();
     let mut job = job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes());
-    (job.spec["years"], job.spec["rates"]) = (Value::Null, json!(rates));
+    job.spec["years"] = Value::Null;
+    job.spec["rates"] = json!(rates);
     job.spec["years_simulated"] = json!(20);
     let expected = job.run();
     let mut file = Header::c_order(Dtype::F64, &[tracks as u64]).encode();

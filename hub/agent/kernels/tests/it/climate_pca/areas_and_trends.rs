@@ -53,10 +53,12 @@ fn with_areas(blobs: &MemoryBlobs, file: &[u8]) -> Value {
 #[test]
 fn results_agree_with_least_squares_at_any_shard_size() {
     for row in committed()["detrended"].as_array().expect("rows") {
-        let (blobs, mut more) = (MemoryBlobs::default(), row["spec"].clone());
+        let blobs = MemoryBlobs::default();
+        let mut more = row["spec"].clone();
         let sizes = row["members"].as_array().expect("sizes").iter().filter_map(Value::as_u64);
         let files: Vec<_> = (0..).zip(sizes).map(|(index, samples)| member(index, samples)).collect();
-        (more["area_var"], more["outputs"]) = (json!("cells"), json!(["eofs", "pcs", "reconstruction"]));
+        more["area_var"] = json!("cells");
+        more["outputs"] = json!(["eofs", "pcs", "reconstruction"]);
         let document = bench(&blobs, spec_of(&blobs, &files, more), &[None, Some(7), Some(100)]).check();
         check(&row["name"].to_string(), row, &serde_json::from_slice(&document).expect("JSON"), &blobs, 1e-7);
     }

@@ -36,7 +36,8 @@ fn values_agree_with_netcdf4_python() {
     let committed = include_str!("../../../../../../tests/oracles/data/netcdf_attributes.json");
     let rows: Vec<Value> = serde_json::from_str(committed).expect("the oracle writes JSON");
     for row in &rows {
-        let (kind, wanted) = (kind(&row["dtype"]), numbers(&row["stored"]));
+        let kind = kind(&row["dtype"]);
+        let wanted = numbers(&row["stored"]);
         let attributes = row["attributes"].as_object().expect("attributes").iter();
         let attributes = attributes.map(|(name, value)| (name.clone(), text([&value[0], &value[1]]))).collect();
         let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), begin: 0, attributes };

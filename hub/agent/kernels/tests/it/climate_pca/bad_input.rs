@@ -64,7 +64,8 @@ fn valid_specs_are_accepted_and_canonical() {
     let blobs = MemoryBlobs::default();
     let spec = good(&blobs);
     let canonical = faults(&blobs, &spec).expect("valid spec");
-    let (member, lat) = (spec["members"][0].as_str().expect("a string"), spec["lat"].as_str().expect("a string"));
+    let member = spec["members"][0].as_str().expect("a string");
+    let lat = spec["lat"].as_str().expect("a string");
     let expected = format!(
         "{{\"members\":[\"{member}\"],\"manifest\":null,\"layout\":\"npy\",\"var\":null,\"lat\":\"{lat}\",\
          \"weights\":\"sqrt_cos_lat\",\"area\":null,\"area_var\":null,\"center\":\"grand\",\
@@ -123,7 +124,8 @@ fn inputs_at_the_limits_are_accepted() {
     spec["members"] = json!(vec![spec["members"][0].clone(); 512]);
     spec["modes"] = json!(256);
     assert!(ClimatePca.check_spec(&spec, None).is_ok(), "256 modes fit without a reconstruction");
-    (spec["outputs"], spec["modes"]) = (json!(["reconstruction"]), json!(3));
+    spec["outputs"] = json!(["reconstruction"]);
+    spec["modes"] = json!(3);
     assert!(ClimatePca.check_spec(&spec, None).is_ok());
     // Three points remain for three modes.
     let mut values = field(8, 4, 5, 1);

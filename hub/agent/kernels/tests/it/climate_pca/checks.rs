@@ -101,7 +101,8 @@ fn modes_that_are_not_the_leading_ones_are_rejected() {
         let spec = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
         (stages(&blobs, &spec, 1000).remove(3), spec)
     };
-    let (all, ((plan, _), spec)) = (numbers(&blobs, &solve(8).0.1[0]), solve(1));
+    let all = numbers(&blobs, &solve(8).0.1[0]);
+    let ((plan, _), spec) = solve(1);
     let modes: Vec<&[f64]> = all[1..].chunks(2 + 9 + 30).collect();
     let check = |total: f64, mode: &[f64]| {
         ClimatePca.check_blobs(&spec, &plan.body, 0, &result_of(&blobs, &[&[total], mode].concat()), &blobs)
@@ -114,7 +115,9 @@ fn modes_that_are_not_the_leading_ones_are_rejected() {
 
 #[test]
 fn prices_cover_decompression_and_clients_cannot_make_shards_mostly_read() {
-    let (blobs, (samples, points)) = (MemoryBlobs::default(), (20, 4000));
+    let blobs = MemoryBlobs::default();
+    let samples = 20;
+    let points = 4000;
     let hints = PlanHints { shard_cells: Some(1), slots: 1 };
     let spec = spec_of(&blobs, &[npy(&[samples, points], &vec![0.0; (samples * points) as usize])], json!({}));
     let spec = &ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
@@ -162,7 +165,8 @@ fn iterating_on_the_data_agrees_with_the_gram_matrix() {
     for (samples, points) in [(90, 100), (100, 90)] {
         let blobs = MemoryBlobs::default();
         let spec = job(&blobs, samples, points);
-        let (found, expected) = (with_gram(&blobs, spec.clone(), &|_| None), outcome(&blobs, spec));
+        let found = with_gram(&blobs, spec.clone(), &|_| None);
+        let expected = outcome(&blobs, spec);
         let [found, expected] = [found.ok(), expected.ok()].map(|document| document.expect("the job succeeds"));
         for mode in 0..2 {
             let value = |document: &Value, field: &str| document[field][mode]["value"].as_f64().expect("a number");
@@ -189,7 +193,8 @@ fn invalid_values_are_located() {
     let blobs = MemoryBlobs::default();
     for (value, code) in [(f64::INFINITY, "infinite-value"), (-1e70, "value-too-large")] {
         let mut values = field(9, 6, 5, 3);
-        (values[4 * 30 + 21], values[4 * 30 + 8]) = (value, f64::NAN);
+        values[4 * 30 + 21] = value;
+        values[4 * 30 + 8] = f64::NAN;
         let files = [npy(&[9, 6, 5], &field(9, 6, 5, 1)), npy(&[9, 6, 5], &values)];
         let (found, detail) = outcome(&blobs, spec_of(&blobs, &files, json!({}))).expect_err("an invalid value");
         assert!(found == code && ClimatePca.is_permanent(code), "{found}");
@@ -208,7 +213,9 @@ fn partly_missing_points_are_masked_with_a_warning() {
         outcome(&blobs, spec_of(&blobs, &[npy(&[9, 6, 5], values)], json!({"modes": 2, "strict": strict})))
     };
     let mut values = field(9, 6, 5, 3);
-    (values[4 * 30 + 21], values[8 * 30 + 21], values[7 * 30 + 2]) = (f64::NAN, f64::NAN, f64::NAN);
+    values[4 * 30 + 21] = f64::NAN;
+    values[8 * 30 + 21] = f64::NAN;
+    values[7 * 30 + 2] = f64::NAN;
     let mut reported = job(&values, false).expect("the job succeeds");
     let warning = "excluded 2 grid points with missing values in some samples, such as [0, 2] in sample 7 of member 0";
     assert_eq!(reported.as_object_mut().and_then(|fields| fields.remove("warnings")), Some(json!([warning])));

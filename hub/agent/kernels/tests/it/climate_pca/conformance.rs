@@ -88,7 +88,9 @@ fn outputs_not_requested_are_null() {
 #[test]
 fn the_result_does_not_depend_on_the_dtype() {
     let blobs = MemoryBlobs::default();
-    let (n, rows, columns) = (9usize, 3usize, 4usize);
+    let n = 9usize;
+    let rows = 3usize;
+    let columns = 4usize;
     let values: Vec<f64> = field(9, 3, 4, 2).into_iter().map(|x| (x * 100.0).round()).collect();
     let expected = blobs.keep(&npy(&[9, 3, 4], &values)).to_string();
     let lat = blobs.keep(&npy(&[3], &[90.00000001, 0.0, -45.0])).to_string();
@@ -98,9 +100,12 @@ fn the_result_does_not_depend_on_the_dtype() {
         let start = [&b"\x93NUMPY\x01\x00"[..], &(text.len() as u16).to_le_bytes(), text.as_bytes()].concat();
         blobs.keep(&[start, entries].concat()).to_string()
     };
-    let (mut fortran, count) = (vec![0.0; values.len()], n * rows);
+    let mut fortran = vec![0.0; values.len()];
+    let count = n * rows;
     for (at, value) in values.iter().enumerate() {
-        let (sample, row, column) = (at / (rows * columns), at / columns % rows, at % columns);
+        let sample = at / (rows * columns);
+        let row = at / columns % rows;
+        let column = at % columns;
         fortran[sample + row * n + column * count] = *value;
     }
     for member in [
@@ -118,7 +123,9 @@ fn the_result_does_not_depend_on_the_dtype() {
 #[test]
 fn the_result_does_not_depend_on_the_file_format() {
     let blobs = MemoryBlobs::default();
-    let (n, rows, columns) = (11, 4, 6);
+    let n = 11;
+    let rows = 4;
+    let columns = 6;
     // Multiples of 1/8 are exact in all encodings below.
     let eighths: Vec<f64> = field(n, rows, columns, 2).into_iter().map(|x| (x * 8.0).round() / 8.0).collect();
     let lat = latitudes(rows);
@@ -130,7 +137,9 @@ fn the_result_does_not_depend_on_the_file_format() {
         [0, 1, 2].map(|mode| document["eigenvalues"][mode]["value"].as_f64().expect("a number"))
     };
     let expected = eigenvalues(spec(&[plain], &lat_blob, json!({})));
-    let (r, c, n) = (rows as usize, columns as usize, n as usize);
+    let r = rows as usize;
+    let c = columns as usize;
+    let n = n as usize;
     let with = |missing: f64| masked(eighths.clone(), rows, columns, missing);
     let packed =
         |missing: f64| with(f64::NAN).into_iter().map(move |x| if x.is_nan() { missing } else { x * 8.0 - 4.0 });

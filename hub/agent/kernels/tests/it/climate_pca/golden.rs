@@ -49,7 +49,8 @@ fn encodings_match_the_golden_file() {
 
 #[test]
 fn largest_plan_and_payload_fit_inline() {
-    let (blob, most) = (Digest([255; 32]), u64::MAX);
+    let blob = Digest([255; 32]);
+    let most = u64::MAX;
     let matrix = Matrix {
         size: Size { samples: most, points: most, groups: most, trends: most, modes: most },
         catalog: blob,

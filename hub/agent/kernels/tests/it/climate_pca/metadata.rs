@@ -32,7 +32,8 @@ fn part(days: Range<usize>) -> Part {
 
 impl Part {
     fn file(&self) -> Vec<u8> {
-        let (all, lengths) = (masked(field(24, 6, 9, 3), 6, 9, f64::NAN), self.indices.each_ref().map(Vec::len));
+        let all = masked(field(24, 6, 9, 3), 6, 9, f64::NAN);
+        let lengths = self.indices.each_ref().map(Vec::len);
         let value = |mut at: usize| {
             let mut index = 0;
             for axis in self.axes.into_iter().rev() {
@@ -68,13 +69,15 @@ fn warnings(document: &Value) -> Vec<String> {
 }
 
 fn warnings_of(parts: &[Part]) -> Vec<String> {
-    let (blobs, files) = (MemoryBlobs::default(), parts.iter().map(Part::file).collect::<Vec<_>>());
+    let blobs = MemoryBlobs::default();
+    let files = parts.iter().map(Part::file).collect::<Vec<_>>();
     warnings(&outcome(&blobs, spec_of(&blobs, &files, json!({"modes": 1}))).expect("the job succeeds"))
 }
 
 /// Asserts that the result is the oracle's, and returns the warnings.
 fn agrees(parts: &[Part]) -> Vec<String> {
-    let (blobs, files) = (MemoryBlobs::default(), parts.iter().map(Part::file).collect::<Vec<_>>());
+    let blobs = MemoryBlobs::default();
+    let files = parts.iter().map(Part::file).collect::<Vec<_>>();
     let more = json!({"modes": 4, "outputs": ["eofs", "pcs", "reconstruction"]});
     let document = outcome(&blobs, spec_of(&blobs, &files, more)).expect("the job succeeds");
     check("the parts", &committed()["generated"][0], &document, &blobs, 1e-7);
@@ -105,8 +108,10 @@ fn directions_longitudes_and_units_are_aligned_with_the_first_file() {
 fn irregular_grids_are_weighted_point_by_point_with_a_warning() {
     let found = agrees(&[Part { is_curvilinear: true, ..part(0..24) }]);
     assert!(found.len() == 1 && found[0].contains("irregular"), "{found:?}");
-    let (mut stretched, mut split) = (part(0..9), part(0..9));
-    (stretched.indices[1], split.indices[2]) = (vec![0, 2, 3, 5], vec![0, 1, 7, 8]);
+    let mut stretched = part(0..9);
+    let mut split = part(0..9);
+    stretched.indices[1] = vec![0, 2, 3, 5];
+    split.indices[2] = vec![0, 1, 7, 8];
     assert_eq!((warnings_of(&[stretched]), warnings_of(&[split])), (found, Vec::new()));
 }
 
@@ -128,7 +133,8 @@ fn irregular_time_axes_are_reported() {
 
 #[test]
 fn levels_sentinels_and_missing_latitudes_are_reported() {
-    let (blobs, mut values) = (MemoryBlobs::default(), field(8, 4, 5, 1));
+    let blobs = MemoryBlobs::default();
+    let mut values = field(8, 4, 5, 1);
     values[7] = -999.0;
     let t = Variable::new("t", &[0, 1, 2, 3], DOUBLE, values);
     let file = netcdf(false, &[("time", 8), ("plev", 2), ("y", 2), ("x", 5)], 0, &[t]);
@@ -139,7 +145,8 @@ fn levels_sentinels_and_missing_latitudes_are_reported() {
 
 #[test]
 fn a_manifest_lists_more_files_than_fit_into_one_stage() {
-    let (blobs, values) = (MemoryBlobs::default(), field(1100, 1, 3, 1));
+    let blobs = MemoryBlobs::default();
+    let values = field(1100, 1, 3, 1);
     let line =
         |(day, row): (usize, &[f64])| format!("{} day {day}.npy\r\n", blobs.keep(&npy(&[1, row.len() as u64], row)));
     let lines: String = values.chunks(3).enumerate().map(line).collect();
@@ -189,7 +196,8 @@ fn poles_are_reconstructed_although_their_weight_vanishes() {
 
 #[test]
 fn era5_versions_are_merged() {
-    let (blobs, values) = (MemoryBlobs::default(), masked(field(8, 4, 5, 1), 4, 5, f64::NAN));
+    let blobs = MemoryBlobs::default();
+    let values = masked(field(8, 4, 5, 1), 4, 5, f64::NAN);
     let result = |dimensions: &[usize], values: Vec<f64>| {
         let variables = [north(), Variable::new("t2m", dimensions, DOUBLE, values)];
         let file = netcdf(false, &[("time", 8), ("lat", 4), ("lon", 5), ("expver", 2)], 0, &variables);

@@ -22,7 +22,8 @@ fn number(value: &Value) -> f64 {
 pub fn check(name: &str, row: &Value, document: &Value, blobs: &MemoryBlobs, slack: f64) {
     let first = number(&row["eigenvalues"][0]);
     for field in ["eigenvalues", "variance_fraction", "north_error"] {
-        let (found, expected) = (&document[field], row[field].as_array().expect("a list"));
+        let found = &document[field];
+        let expected = row[field].as_array().expect("a list");
         assert_eq!(found.as_array().map(Vec::len), Some(expected.len()));
         for (k, expected) in expected.iter().enumerate() {
             let found = number(&found[k]["value"]);
@@ -62,13 +63,15 @@ fn results_agree_with_eofs_and_numpy() {
     for row in committed()["generated"].as_array().expect("rows") {
         let name = row["name"].as_str().expect("a name");
         let blobs = MemoryBlobs::default();
-        let (rows, columns) = (row["shape"][0].as_u64().expect("rows"), row["shape"][1].as_u64().expect("columns"));
+        let rows = row["shape"][0].as_u64().expect("rows");
+        let columns = row["shape"][1].as_u64().expect("columns");
         let sizes = row["members"].as_array().expect("sizes");
         let members: Vec<String> = sizes
             .iter()
             .enumerate()
             .map(|(i, n)| {
-                let (i, n) = (i as u64, n.as_u64().expect("a size"));
+                let i = i as u64;
+                let n = n.as_u64().expect("a size");
                 let seed = if sizes.len() == 1 { 3 } else { 10 * i };
                 let offset = if sizes.len() == 1 { number(&row["offset"]) } else { 2.0 * i as f64 };
                 let values: Vec<f64> = field(n, rows, columns, seed).into_iter().map(|x| x + offset).collect();
@@ -93,7 +96,8 @@ fn results_agree_with_eofs_and_numpy() {
 #[test]
 fn the_seasonal_cycle_is_removed_as_with_cftime_and_eofs() {
     for row in committed()["seasonal"].as_array().expect("rows") {
-        let (blobs, n) = (MemoryBlobs::default(), row["samples"].as_u64().expect("a count"));
+        let blobs = MemoryBlobs::default();
+        let n = row["samples"].as_u64().expect("a count");
         let text = |field: &str| &*row[field].as_str().expect("a string").to_owned().leak();
         let time = Variable::new("time", &[0], INT, (0..n).map(|at| at as f64 * number(&row["step"])).collect());
         let time = time.text("units", text("units")).text("calendar", text("calendar"));
@@ -126,7 +130,8 @@ fn a_field_too_large_for_a_gram_matrix_has_the_known_eigenvalues() {
     let row = |time| (0..N).map(|at| (3 * wave(time, 2) * wave(at, 4) + wave(time, 4) * wave(at, 2)) as u8).collect();
     let header = Header { number: Number::BigI8, ..Header::c_order(Dtype::F64, &[N as u64; 2]) };
     let rows: Vec<Vec<u8>> = (0..4).map(row).collect();
-    let (blobs, file) = (MemoryBlobs::default(), [header.encode(), rows.concat().repeat(N / 4)].concat());
+    let blobs = MemoryBlobs::default();
+    let file = [header.encode(), rows.concat().repeat(N / 4)].concat();
     let document = outcome(&blobs, spec_of(&blobs, &[file], json!({"modes": 2, "outputs": []}))).expect("it succeeds");
     for (mode, amplitude) in [3.0, 1.0].into_iter().enumerate() {
         let ratio = number(&document["eigenvalues"][mode]["value"]) * (N - 1) as f64 / (amplitude * N as f64).powi(2);

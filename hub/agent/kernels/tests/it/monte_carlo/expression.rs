@@ -258,7 +258,8 @@ fn evaluate(tree: &Tree) -> f64 {
                 Tree::Negate(inner) => matches!(**inner, Tree::Number(_) | Tree::Name("half" | "four")),
                 other => matches!(other, Tree::Number(_) | Tree::Name("half" | "four")),
             };
-            let (x, y) = (evaluate(base), evaluate(exponent));
+            let x = evaluate(base);
+            let y = evaluate(exponent);
             if !written || y.trunc() != y || y.abs() > 2147483647.0 {
                 return pow(x, y);
             }
@@ -273,7 +274,8 @@ fn evaluate(tree: &Tree) -> f64 {
             if y < 0.0 { 1.0 / power } else { power }
         }
         Tree::Infix(op, left, right) => {
-            let (a, b) = (evaluate(left), evaluate(right));
+            let a = evaluate(left);
+            let b = evaluate(right);
             match *op {
                 "+" => a + b,
                 "-" => a - b,

@@ -69,7 +69,8 @@ fn assert_matches(values: &[f64], document: &Value, expected: &Value, spec: &Val
         assert!(is_close(*value, wanted), "sample {i} is {value}, not {wanted}: {spec}");
     }
     for field in ["mean", "variance", "stderr", "min", "max"] {
-        let (found, wanted) = (double(hex(&document[field])), doubles(&expected[field])[0]);
+        let found = double(hex(&document[field]));
+        let wanted = doubles(&expected[field])[0];
         assert!(is_close(found, wanted), "{field} is {found}, not {wanted}: {spec}");
     }
 }

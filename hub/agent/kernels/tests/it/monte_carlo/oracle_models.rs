@@ -16,7 +16,9 @@ fn store_column(spec: &mut Value, column: &[f64], blobs: &MemoryBlobs) {
 #[test]
 fn every_sample_matches_an_independent_recomputation() {
     for row in rows(include_str!("../../../../../../tests/oracles/data/models.json")) {
-        let (mut spec, expected, blobs) = (row["spec"].clone(), &row["expected"], MemoryBlobs::default());
+        let mut spec = row["spec"].clone();
+        let expected = &row["expected"];
+        let blobs = MemoryBlobs::default();
         let column = row["column"].as_str().map_or(Vec::new(), |_| doubles(&row["column"]));
         if !column.is_empty() {
             store_column(&mut spec, &column, &blobs);
@@ -27,7 +29,8 @@ fn every_sample_matches_an_independent_recomputation() {
 
         assert_matches(&evaluated(&payload, &column, &[3, 64, 1, 29]), &document, expected, &spec);
         for (i, quantile) in document["quantiles"].as_array().expect("quantiles were requested").iter().enumerate() {
-            let (found, wanted) = (double(hex(&quantile["value"])), doubles(&expected["quantiles"][i])[0]);
+            let found = double(hex(&quantile["value"]));
+            let wanted = doubles(&expected["quantiles"][i])[0];
             assert!(is_close(found, wanted) && quantile["exact"] == true, "{quantile} for {wanted}: {spec}");
         }
     }
@@ -47,7 +50,8 @@ fn means_are_within_four_standard_errors_of_closed_forms() {
     for row in forms()["means"].as_array().expect("rows") {
         let spec = json!({"model": row["model"], "params": row["params"], "samples": 400_000, "seed": 20261123});
         let (document, _, _) = run(&spec, None, &MemoryBlobs::default());
-        let (mean, stderr) = (number(&document["mean"]["value"]), number(&document["stderr"]["value"]));
+        let mean = number(&document["mean"]["value"]);
+        let stderr = number(&document["stderr"]["value"]);
         let expected = number(&row["value"]);
         assert_eq!(document["warnings"], Value::Null, "{spec}");
         assert!(stderr > 0.0 && stderr < 0.01 * expected, "{spec}");
@@ -73,7 +77,8 @@ fn value_at_risk_and_expected_shortfall_match_the_normal_distribution() {
         let found = &document["quantiles"][i];
         assert_eq!(found["q"]["value"], level["q"], "the default quantiles");
         for field in ["value", "expected_shortfall"] {
-            let (expected, error) = (number(&level[field][0]), number(&level[field][1]) / samples.sqrt());
+            let expected = number(&level[field][0]);
+            let error = number(&level[field][1]) / samples.sqrt();
             let found = number(&found[field]["value"]);
             assert!((found - expected).abs() <= 4.0 * error, "{field}: {found} ± {error} for {expected}");
         }
@@ -82,7 +87,8 @@ fn value_at_risk_and_expected_shortfall_match_the_normal_distribution() {
 
 #[test]
 fn bootstrap_means_have_the_theoretical_mean_and_variance() {
-    let (forms, blobs) = (forms(), MemoryBlobs::default());
+    let forms = forms();
+    let blobs = MemoryBlobs::default();
     let resampled = &forms["resampled"];
     let samples = 50_000f64;
     let mut spec = json!({"model": "bootstrap", "params": {"statistic": "mean"}, "samples": samples as u64, "seed": 3,

@@ -50,7 +50,8 @@ fn summary(values: &[f64]) -> Summary {
     // Add the values in several odd-sized batches.
     values.chunks(7).for_each(|piece| gather.add(Simd::detect(), piece));
     let (sum, squares) = gather.sums();
-    let (sum, squares) = (sum.canonical(), squares.canonical());
+    let sum = sum.canonical();
+    let squares = squares.canonical();
     Summary { format: FORMAT, count: values.len() as u64, sum, squares, ..Summary::default() }
 }
 

@@ -8,7 +8,8 @@ use serde_json::json;
 #[test]
 fn every_sample_matches_an_independent_recomputation() {
     for row in rows(include_str!("../../../../../../tests/oracles/data/paths.json")) {
-        let (spec, expected) = (&row["spec"], &row["expected"]);
+        let spec = &row["spec"];
+        let expected = &row["expected"];
         let blobs = MemoryBlobs::default();
         let (document, _, payload) = run(spec, Some(50), &blobs);
         let (whole, _, whole_payload) = run(spec, Some(331), &blobs);
@@ -29,7 +30,8 @@ fn every_sample_matches_an_independent_recomputation() {
             let allowed = found["relative_error"]["value"].as_f64().expect("a number");
             assert!(allowed <= 1.0 / 256.0 && (allowed == 0.0) == (q != 0.5));
             for (field, list) in [("value", "quantiles"), ("expected_shortfall", "shortfalls")] {
-                let (value, wanted) = (double(hex(&found[field])), doubles(&expected[list][i])[0]);
+                let value = double(hex(&found[field]));
+                let wanted = doubles(&expected[list][i])[0];
                 let is_within_bound = (value - wanted).abs() <= allowed * wanted.abs();
                 assert!(is_within_bound || is_close(value, wanted), "{field} at {q}: {value} for {wanted} in {spec}");
             }
@@ -47,7 +49,8 @@ fn prices_are_within_four_standard_errors_of_closed_forms() {
             let spec = json!({"model": row["model"], "params": row["params"], "samples": samples, "seed": 20261123});
             let (document, ..) = run(&spec, None, &MemoryBlobs::default());
             let value = |field: &str| document[field]["value"].as_f64().expect("a finite number");
-            let (mean, stderr) = (value("mean"), value("stderr"));
+            let mean = value("mean");
+            let stderr = value("stderr");
             assert!((mean - price).abs() <= 4.0 * stderr, "{mean} ± {stderr} for {price}: {}", row["model"]);
             if !full || stderr <= 0.0005 * price {
                 break;

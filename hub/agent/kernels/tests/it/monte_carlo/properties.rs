@@ -67,7 +67,8 @@ proptest! {
         let (checked, whole) = planned(&spec, Some(1000));
         let mut accumulator = adapter().new_accumulator(&checked, &whole.body);
         accumulator.fold(0, &result(&checked, &whole, 0));
-        let (document, state) = (accumulator.finish().expect("a result document"), accumulator.encode());
+        let document = accumulator.finish().expect("a result document");
+        let state = accumulator.encode();
 
         let (checked, plan) = planned(&spec, Some(cells));
         let mut shards: Vec<u32> = (0..plan.shard_count as u32).collect();

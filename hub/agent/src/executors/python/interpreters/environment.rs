@@ -38,13 +38,15 @@ pub fn build(
         return Err(failed(&format!("{invalid:?} is not a requirement such as `numpy==2.1.0`")));
     }
     tracing::info!(version = %python.version, packages = packages.len(), "building a Python environment");
-    let (downloads, lock) = (builder.data.join(DOWNLOADS), lock_downloads());
+    let downloads = builder.data.join(DOWNLOADS);
+    let lock = lock_downloads();
     // That leaves at least half of the limit for this build.
     if tree_bytes(&downloads) > builder.bytes_max / 2 {
         tree::remove(CWD, &downloads).map_err(unwritable)?;
     }
     std::fs::create_dir_all(&downloads).map_err(unwritable)?;
-    let (mut build, downloads) = (start(builder, uv, python, host)?, downloads.join(project.to_string()));
+    let mut build = start(builder, uv, python, host)?;
+    let downloads = downloads.join(project.to_string());
     // Without its cache, a build is only slower.
     let _ = renameat(CWD, &downloads, build.workspace.work(), DOWNLOADS);
     drop(lock);

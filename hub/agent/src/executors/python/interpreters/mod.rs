@@ -35,7 +35,8 @@ impl Interpreter {
     /// # Errors
     /// `environment-failed`.
     pub fn within(software: Arc<Installed>, version: &str) -> Result<Interpreter, Stop> {
-        let (prefix, search_path) = (software.prefix(), software.variables.get("PATH").map_or("", String::as_str));
+        let prefix = software.prefix();
+        let search_path = software.variables.get("PATH").map_or("", String::as_str);
         let exists = |path: &PathBuf| match software.is_image {
             true => crate::runner::layers::resolve(prefix, path).is_ok_and(|path| path.is_file()),
             false => path.starts_with(prefix) && path.is_file(),
@@ -79,7 +80,8 @@ impl Interpreters {
             return Err(Stop::failed("python-not-found", detail));
         };
         let Some(packages) = packages else {
-            let (program, readable) = (python.executable.clone(), python.readable.clone());
+            let program = python.executable.clone();
+            let readable = python.readable.clone();
             return Ok(Arc::new(Interpreter { program, readable, _environment: None }));
         };
         let uv = self.uv.as_ref().ok_or_else(|| Stop::failed("uv-not-found", "this agent does not have uv"))?;

@@ -21,8 +21,8 @@ impl Settings {
     pub fn read() -> Settings {
         let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let is_wanted = |name: &str| PREFIXES.iter().any(|start| name.starts_with(start)) && !REPLACED.contains(&name);
-        let (named, home) =
-            (|variable| std::env::var_os(variable).map(PathBuf::from), std::env::home_dir().unwrap_or("/".into()));
+        let named = |variable| std::env::var_os(variable).map(PathBuf::from);
+        let home = std::env::home_dir().unwrap_or("/".into());
         let own = named("XDG_CONFIG_HOME").unwrap_or(home.join(".config")).join("uv/uv.toml");
         let files = [
             (".netrc", named("NETRC").unwrap_or(home.join(".netrc"))),

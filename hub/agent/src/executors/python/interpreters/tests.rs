@@ -50,7 +50,8 @@ impl Agent {
     fn at(isolation: Isolation) -> Agent {
         let folder = tempfile::tempdir().expect("create a directory");
         fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("open it to `nobody`");
-        let (uv, data) = (folder.path().join("uv"), folder.path().join("data"));
+        let uv = folder.path().join("uv");
+        let data = folder.path().join("data");
         script(&uv, UV);
         let pythons = Python::probe_all(&[python(folder.path(), "python", "cpython", 11)]).expect("an interpreter");
         let config = TaskConfig { data, cores: 1, cache_bytes: 1 << 20, ..TaskConfig::default() };
@@ -182,7 +183,8 @@ fn builds_and_their_environments_are_confined() {
     assert_eq!(agent.installs(), "", "uv wrote its log outside the sandbox");
     let data = agent.folder.path().canonicalize().expect("the directory exists").join("data");
     readable::hide(&data);
-    let (own, other) = (agent.get("a").expect("an environment"), agent.get("b").expect("an environment"));
+    let own = agent.get("a").expect("an environment");
+    let other = agent.get("b").expect("an environment");
     let wanted = own.readable.iter().cloned().chain([data.clone(), prefix(&other).join("..")]);
     let granted = readable::resolve(wanted).into_iter().map(PathBuf::from).filter(|path| path.starts_with(&data));
     assert_eq!(Vec::from_iter(granted), [prefix(&own)]);

@@ -50,7 +50,8 @@ pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolErro
     // Unlike a pipe, a file never blocks the program.
     let log = tempfile::tempfile()?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?).process_group(0);
-    let (mut running, began) = (Running(command.spawn()?), Instant::now());
+    let mut running = Running(command.spawn()?);
+    let began = Instant::now();
     loop {
         if let Some(status) = running.0.try_wait()? {
             let output = tail(log)?;
@@ -64,7 +65,8 @@ pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolErro
 }
 
 fn tail(mut log: File) -> io::Result<String> {
-    let (first, mut bytes) = (log.metadata()?.len().saturating_sub(OUTPUT_BYTES_MAX), Vec::new());
+    let first = log.metadata()?.len().saturating_sub(OUTPUT_BYTES_MAX);
+    let mut bytes = Vec::new();
     log.seek(SeekFrom::Start(first))?;
     log.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).trim().to_owned())

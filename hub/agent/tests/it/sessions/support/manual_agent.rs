@@ -63,7 +63,8 @@ impl TestHub {
         };
         machine.handle_welcome(&welcome, Now(0)).expect("a new agent");
         let shared = Arc::new(Mutex::new(Shared { machine, control, key, now: 0 }));
-        let ((release, released), (half, stalled)) = (oneshot::channel(), oneshot::channel());
+        let (release, released) = oneshot::channel();
+        let (half, stalled) = oneshot::channel();
         let work = tokio::spawn(work(connection.clone(), recv, shared, (half, released)));
         ManualAgent { agent, connection, release, stalled, _endpoint: endpoint, _work: work }
     }

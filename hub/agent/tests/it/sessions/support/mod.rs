@@ -68,7 +68,8 @@ impl TestHub {
         let log = MemoryLog::new(committed.clone());
         let clock = Clock::system();
         let addresses = Addresses { agents: address.address.clone(), ..Addresses::default() };
-        let (public_key, admin_key) = (identity.public_key(), Digest([2; 32]));
+        let public_key = identity.public_key();
+        let admin_key = Digest([2; 32]);
         let genesis = Genesis { addresses, public_key, admin_key };
         let as_log: Arc<dyn Log> = log.clone();
         let adapters = &forge_adapters::Registry;
