@@ -1,5 +1,6 @@
 //! The output files of a job that has finished, under the paths by which later jobs refer to them.
 
+use crate::bodies;
 use crate::handle::Hub;
 use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
 use forge_adapters::result_format;
@@ -67,7 +68,7 @@ impl FinishedJob {
     pub fn read(hub: &Hub, id: JobId) -> Result<Option<FinishedJob>, Fault> {
         let found = hub.read_jobs(&[id], |world| {
             let job = world.jobs.get(id).filter(|job| job.state.is_final())?;
-            Some(FinishedJob { id, job: job.clone(), inputs: InputFile::all_of(job, world) })
+            Some(FinishedJob { id, job: job.clone(), inputs: bodies::input_files(job, world) })
         });
         found.map_err(|error| unreadable(id, &error))
     }
@@ -88,7 +89,7 @@ impl FinishedJob {
             return Ok(());
         }
         if self.job.tasks.is_some() {
-            let tasks = forge_adapters::tasks_of(&self.job);
+            let tasks = bodies::tasks_of(&self.job);
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
         }
         let document = document(self.job.result.as_ref().ok_or_else(malformed)?, blobs)?;

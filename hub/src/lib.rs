@@ -6,6 +6,7 @@
 //! * [`node`]: configuration, the data directory, startup and shutdown
 //! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
 //! * [`job_files`]: the output files of finished jobs, which later jobs read
+//! * [`bodies`]: the response bodies of the REST API, built from the state
 //! * [`retention`]: the deletion of what has expired
 //! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
@@ -14,6 +15,7 @@
 //! * [`blocking`], [`clock`]: threads for blocking work; time and randomness
 
 pub mod blocking;
+pub mod bodies;
 pub mod budget;
 pub mod clock;
 pub mod cluster;

@@ -22,6 +22,8 @@ use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+pub use forge_contract::states::AgentState;
+
 /// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the memory.
 pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
 
@@ -73,16 +75,6 @@ pub struct Agent {
     /// Set from the end of a session until the agent reconnects.
     pub lost: Option<Lost>,
     pub capabilities: Capabilities,
-}
-
-named! {
-    /// An agent's state, as the API reports it.
-    pub enum AgentState {
-        Ready = "ready",
-        Busy = "busy",
-        Draining = "draining",
-        Offline = "offline",
-    }
 }
 
 impl Agent {

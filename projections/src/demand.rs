@@ -5,6 +5,8 @@ use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+pub use forge_contract::units::size;
+
 /// Shards that the cost model puts at no more than this are short.
 const SHORT_SHARD_NS_MAX: u64 = 2_000_000_000;
 
@@ -95,17 +97,6 @@ impl Demand {
 impl From<Requirements> for Demand {
     fn from(required: Requirements) -> Demand {
         Demand { required, ..Demand::default() }
-    }
-}
-
-/// Formats memory or scratch space with a binary prefix: `1.5 GiB`. Rounds down, so that a capacity is never overstated.
-pub fn size(bytes: u64) -> String {
-    let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
-    let tenths = (u128::from(bytes) * 10) >> (10 * power);
-    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];
-    match tenths % 10 {
-        0 => alloc::format!("{} {unit}", tenths / 10),
-        tenth => alloc::format!("{}.{tenth} {unit}", tenths / 10),
     }
 }
 

@@ -15,12 +15,10 @@
 
 extern crate alloc;
 
-pub mod adapter;
 pub mod agents;
 pub mod aggregation;
 pub mod cluster;
 mod collections;
-pub mod command;
 pub mod demand;
 mod digest;
 pub mod explain;
@@ -28,15 +26,14 @@ pub mod export;
 pub mod genesis;
 pub mod jobs;
 pub mod ledger;
-pub mod random;
-pub mod rejection;
-mod remedy;
 pub mod replay;
 pub mod rules;
 pub mod scheduler;
 pub mod tenants;
 pub mod verification;
 mod world;
+
+pub use forge_contract::{adapter, command, random, rejection, remedy};
 
 pub use adapter::Adapters;
 pub use command::{Command, CommandError, Committed, Delivery, NotAccepting};

@@ -1,6 +1,6 @@
 //! The top-level modules of the hub, the agent, the CLI and the projections must not form import cycles.
 
-use crate::source::tokens;
+use crate::source::{tokens, words};
 use crate::tree::{Source, TREE, source};
 use crate::{Violation, assert_none};
 use proc_macro2::{Ident, TokenStream, TokenTree};
@@ -59,6 +59,10 @@ fn violations(sources: &[Source], root: &str) -> Vec<Violation> {
         imports.extend(found.iter().filter(|to| *to != from).map(import));
     }
     assert!(!modules.is_empty(), "no modules under {root}");
+    // Modules that the crate re-exports from `forge-contract` count as its own.
+    let library = sources.iter().find(|source| source.path == format!("{root}lib.rs"));
+    let shared = library.and_then(|source| source.text.split_once("pub use forge_contract::{")?.1.split_once('}'));
+    modules.extend(shared.into_iter().flat_map(|(names, _)| names.split(',').map(str::trim)));
     let reaches = |start: &str, target: &str| {
         let mut seen = BTreeSet::new();
         let mut pending = vec![start];
@@ -92,6 +96,14 @@ fn agent_modules_are_acyclic() {
 #[test]
 fn hub_modules_are_acyclic() {
     assert_none(violations(&TREE.sources, "hub/src/"));
+}
+
+/// `explain` re-exports the messages, and the rules cannot import it without a cycle. This test closes the direct path.
+#[test]
+fn rules_do_not_import_messages() {
+    let sources = TREE.of_crate("projections").filter(|source| !source.path.contains("/explain/"));
+    let importers = sources.filter(|source| words(&source.shipped, "forge_contract::message").next().is_some());
+    assert_none(importers.map(|source| Violation::of(&source.path, "a decision must not depend on wording")).collect());
 }
 
 #[test]

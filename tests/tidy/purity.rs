@@ -7,8 +7,9 @@ use crate::{Violation, assert_none};
 use std::process::Command;
 
 /// The directory and name of each pure crate.
-pub const PURE: [(&str, &str); 5] = [
+pub const PURE: [(&str, &str); 6] = [
     ("log/event", "forge-event"),
+    ("projections/contract", "forge-contract"),
     ("projections", "forge-projections"),
     ("projections/adapters", "forge-adapters"),
     ("hub/protocol", "forge-protocol"),

@@ -2,19 +2,13 @@
 
 use crate::explain::Explanation;
 use crate::resources::{Reserved, Resources};
-use crate::{schema, text};
-use forge_event::*;
-use forge_projections::World;
-use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentRecord};
-use forge_projections::explain::Explainer;
-use forge_projections::ledger::Account;
-use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
+use crate::schema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
+pub use forge_contract::states::{AgentState, EnrolmentState};
 pub use forge_event::{TrustLevel, TrustReason};
-pub use forge_projections::agents::{AgentState, EnrolmentState};
 
 /// The measured speed of one CPU class on one job kind.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -33,19 +27,6 @@ pub struct MeasuredRate {
     pub measurements: u64,
     /// Log index of the latest measurement.
     pub updated_index: u64,
-}
-
-impl MeasuredRate {
-    pub fn of(key: &TimingProfileKey, profile: &TimingProfile) -> MeasuredRate {
-        MeasuredRate {
-            kind: key.kind.clone(),
-            version: key.adapter_version,
-            class: key.cpu_class.clone(),
-            units_per_second: profile.units_per_second(),
-            measurements: profile.grants,
-            updated_index: profile.updated.0,
-        }
-    }
 }
 
 /// The most recent change of an agent's trust level.
@@ -159,75 +140,6 @@ pub struct Agent {
 }
 
 impl Agent {
-    pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
-        let capabilities = &agent.capabilities;
-        let CommandConsent { projects, network, unconfined, secrets, volumes } = capabilities.commands.clone();
-        let [secrets, volumes] = [secrets, volumes]
-            .map(|offered| offered.iter().map(|(project, name)| format!("{project}:{name}")).collect());
-        let reputation = &world.verification.trust()[id];
-        let worker = &world.scheduler.workers()[id];
-        let chain = &world.aggregation.chains()[id];
-        let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
-            code: change.reason,
-            text: Explainer(world).trust_level(id).unwrap_or_default(),
-            since: change.at.to_string(),
-            index: change.index.0,
-            proven_wrong_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
-        });
-        Agent {
-            id: id.to_string(),
-            provider: agent.provider.to_string(),
-            provider_name: world
-                .agents
-                .provider(agent.provider)
-                .map(|provider| provider.name.clone())
-                .unwrap_or_default(),
-            anchor: agent.anchor,
-            host: capabilities.host.clone(),
-            enrolment: agent.enrolment.to_string(),
-            state: world.agent_state(id),
-            drain: agent
-                .drain
-                .as_ref()
-                .map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),
-            trust_level: reputation.trust_level,
-            trust_level_change,
-            confirmed: reputation.confirmed_count,
-            lease_limit: reputation.lease_limit().min(worker.window_max()),
-            class: capabilities.cpu_class.clone(),
-            gpu: capabilities.gpu.clone(),
-            mem_bytes: capabilities.mem_bytes,
-            region: capabilities.region.clone(),
-            software: capabilities.software.clone(),
-            kinds: capabilities.kinds.clone(),
-            commands: AllowedCommands { projects, network, unconfined, secrets, volumes },
-            capacity: worker.capacity.into(),
-            reserved: worker.reserved.into(),
-            node: agent.session.map(|s| s.node.to_string()),
-            epoch: agent.epoch,
-            slots: agent.session.map_or(0, |s| s.slots),
-            leases: worker.leases,
-            window: worker.window,
-            slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
-            slow: worker.is_slow(),
-            rtt_ms: f64::from(worker.link.latency_us) / 1000.0,
-            download_bytes_per_s: Some(worker.link.download_bytes_per_s).filter(|rate| *rate > 0),
-            tunnelled: worker.link.is_tunnelled,
-            load_permille: if agent.session.is_some() && worker.leases > 0 { worker.load_permille } else { 0 },
-            reliability_permille: worker.reliability_permille,
-            accepted: worker.accepted_count,
-            failed: worker.failed_count,
-            position: chain.position(),
-            signed: chain.signed,
-            rates: world
-                .scheduler
-                .timing_profiles()
-                .filter(|(key, _)| key.cpu_class == capabilities.cpu_class)
-                .map(|(key, profile)| MeasuredRate::of(key, profile))
-                .collect(),
-        }
-    }
-
     pub fn reserved_cores(&self) -> Reserved {
         Reserved::Count(self.reserved.cpus, self.capacity.cpus)
     }
@@ -333,21 +245,6 @@ pub struct Provider {
     pub forfeited: String,
 }
 
-impl Provider {
-    pub fn of(id: ProviderId, name: &str, world: &World) -> Provider {
-        let earnings = world.ledger.earnings(id);
-        Provider {
-            id: id.to_string(),
-            name: name.into(),
-            earned: Credits(earnings.earned).to_string(),
-            held: text::signed_credits(world.ledger.balance(Account::ProviderHeld(id))),
-            payable: world.ledger.payable(id).to_string(),
-            paid: Credits(earnings.paid).to_string(),
-            forfeited: Credits(earnings.forfeited).to_string(),
-        }
-    }
-}
-
 /// A token that enrols one agent or, if it is reusable, many.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Enrolment {
@@ -371,22 +268,6 @@ pub struct Enrolment {
 }
 
 impl Enrolment {
-    /// Describes a token at time `now`, without its secret.
-    pub fn of(id: EventIndex, enrolment: &EnrolmentRecord, world: &World, now: Timestamp) -> Enrolment {
-        Enrolment {
-            id: id.to_string(),
-            token: None,
-            name: enrolment.name.clone(),
-            provider: enrolment.provider.to_string(),
-            provider_name: world.agents.provider(enrolment.provider).map(|provider| provider.name.clone()),
-            anchor: enrolment.anchor,
-            state: enrolment.state(now),
-            uses: enrolment.use_count,
-            max_uses: enrolment.uses_max,
-            expires_at: enrolment.expires_at.map(|at| at.to_string()),
-        }
-    }
-
     /// Formats its uses, such as `3 of 100`.
     pub fn usage(&self) -> String {
         self.max_uses.map_or_else(|| self.uses.to_string(), |max| format!("{} of {max}", self.uses))

@@ -2,11 +2,10 @@
 
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{self, Request, filled, request};
-use crate::file::OCTET_STREAM;
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Type, list};
-use forge_event::{Digest, DurationMs, ProjectId};
-use forge_projections::{FieldFault, World};
+use forge_contract::FieldFault;
+use forge_event::{Digest, DurationMs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -25,7 +24,7 @@ pub const JOIN_HEADER: &str = "forge-join";
 /// Maximum number of parts of one blob.
 pub const PARTS_MAX: u64 = 8;
 /// Maximum number of jobs that are listed for one blob.
-const JOBS_MAX: usize = 10;
+pub const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
 const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
 
@@ -106,26 +105,6 @@ pub struct Blob {
     pub last_used_at: String,
     /// When the retention period will delete the blob. Null if there is none, or while a job holds the blob.
     pub expires_at: Option<String>,
-}
-
-impl Blob {
-    /// Returns `None` if the project's clients cannot see such a blob.
-    pub fn of(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> {
-        let blobs = world.tenants.blobs();
-        let blob = blobs.visible(project, digest)?;
-        let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
-        let expiry = world.expiry_of_blob(project, blob).filter(|_| jobs.is_empty());
-        Some(Blob {
-            digest: digest.to_string(),
-            bytes: blob.bytes,
-            name: blob.name.as_deref().map(String::from),
-            media_type: blob.media_type.as_deref().unwrap_or(OCTET_STREAM).into(),
-            uploaded: blob.is_uploaded,
-            jobs,
-            last_used_at: blob.used_at.to_string(),
-            expires_at: expiry.map(|expiry| expiry.to_string()),
-        })
-    }
 }
 
 /// The operation that a signed URL permits.

@@ -5,9 +5,9 @@ use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
 use forge_adapters::command::{TASKS_MAX, TaskOptions};
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Field, Presence, Type, list, optional};
+use forge_contract::FieldFault;
 use forge_event::limits::CANCELLED_TASKS_MAX;
 use forge_event::*;
-use forge_projections::FieldFault;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 

@@ -3,10 +3,10 @@
 use crate::fields::formats::{self, format, valid};
 use crate::fields::{Request, request};
 use forge_adapters::fields::{self, Type};
+use forge_contract::adapter::Adapter;
+use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, NAME_BYTES_MAX};
 use forge_event::{Dependency, JobId};
-use forge_projections::adapter::Adapter;
-use forge_projections::rules::is_dependency_folder;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-pub use forge_projections::export::{EventData, LedgerPosting};
+pub use forge_contract::export::{EventData, LedgerPosting};
 
 /// An event in the CloudEvents 1.0 JSON format. `id` is its log index.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]

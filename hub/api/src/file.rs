@@ -4,13 +4,9 @@
 
 use crate::text;
 use forge_adapters::results::report::{OutputFile, Report};
-use forge_event::Digest;
 use forge_event::limits::NAME_BYTES_MAX;
-use forge_projections::World;
-use forge_projections::jobs::Job;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
 /// The media type of a file whose format is unknown.
@@ -53,43 +49,9 @@ pub struct InputFile {
 }
 
 impl InputFile {
-    /// Returns a job's inputs in the order of its spec. A file that the spec names twice is listed twice.
-    pub fn all_of(job: &Job, world: &World) -> Vec<InputFile> {
-        let mut references = Vec::new();
-        if !job.submitted.inputs.is_empty() {
-            find_digests(&serde_json::from_slice(&job.submitted.spec).unwrap_or_default(), "", &mut references);
-        }
-        references.retain(|(field, _)| !field.ends_with("env_values") && !field.contains(".archives."));
-        let input = |(field, digest): (String, Digest)| {
-            let name = job.input_names.get(job.submitted.inputs.binary_search(&digest).ok()?)?;
-            let blob = world.tenants.blobs().get(job.project(), &digest);
-            Some(InputFile {
-                field,
-                digest: digest.to_string(),
-                bytes: blob.map(|blob| blob.bytes),
-                name: name.as_deref().map(String::from),
-                media_type: blob.and_then(|blob| blob.media_type.as_deref()).unwrap_or(OCTET_STREAM).into(),
-            })
-        };
-        references.into_iter().filter_map(input).collect()
-    }
-
     /// Returns the file's name or, if it has none, its abbreviated digest.
     pub fn display_name(&self) -> String {
         self.name.clone().or_else(|| crate::readable::digest(&self.digest)).unwrap_or_default()
-    }
-}
-
-/// Collects the digests in `value`, each with its dotted path.
-fn find_digests(value: &Value, path: &str, found: &mut Vec<(String, Digest)>) {
-    let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
-    match value {
-        Value::String(text) => found.extend(text.parse().ok().map(|digest| (path.to_owned(), digest))),
-        Value::Array(items) => {
-            items.iter().enumerate().for_each(|(at, item)| find_digests(item, &below(&at.to_string()), found));
-        }
-        Value::Object(fields) => fields.iter().for_each(|(key, item)| find_digests(item, &below(key), found)),
-        _ => {}
     }
 }
 
@@ -189,6 +151,7 @@ pub fn name_in(content_disposition: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use forge_event::Digest;
 
     #[test]
     fn names_are_reduced_to_one_harmless_path_component() {

@@ -3,21 +3,16 @@
 use crate::dependency::JobDependency;
 use crate::explain::Reason;
 use crate::file::InputFile;
-use crate::remedy::{self, Suggestion};
+use crate::remedy::Suggestion;
 use crate::resources::Resources;
-use crate::running::{self, RunningShards};
-use crate::{schema, submit, text};
+use crate::schema;
 use forge_event::*;
-use forge_projections::explain::{Explainer, message};
-use forge_projections::jobs::Job as JobRecord;
-use forge_projections::ledger::Account;
-use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
 
-pub use forge_projections::jobs::JobState;
+pub use forge_contract::states::JobState;
 
 /// Why a job is waiting.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -61,21 +56,6 @@ pub struct TaskProgress {
     pub cancelled: u64,
     /// Those of `succeeded` that ran in the job that this one retries.
     pub reused: u64,
-}
-
-impl TaskProgress {
-    /// Counts a job's tasks. Returns `None` if its kind has none.
-    pub fn of(job: &JobRecord) -> Option<TaskProgress> {
-        job.tasks?;
-        let total = job.shard_count;
-        let succeeded = job.succeeded_task_count;
-        let failed = job.failed_task_count;
-        let unfinished = total - succeeded - failed - job.cancelled_task_count;
-        let queued = job.queued_count();
-        let running = if job.ended.is_some() { 0 } else { unfinished - queued };
-        let cancelled = total - succeeded - failed - queued - running;
-        Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
-    }
 }
 
 /// Credits that a job has reserved and spent.
@@ -254,165 +234,10 @@ impl Job {
             meta: None,
         }
     }
-
-    /// Builds the job's current status.
-    pub fn of(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Job {
-        let submitted = Job::at_submission(id, &job.submitted, job.created_at);
-        let escrow = world.ledger.balance(Account::JobEscrow(id));
-        Job {
-            project_name: Some(world.tenants[job.project()].name.clone()),
-            owner: world.tenants.owner(job.by.key).map(String::from),
-            state: job.reported_state(),
-            waiting_reason: waiting_reason(id, job, world),
-            waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
-            progress: progress(id, job, world, adapters, running),
-            tasks: TaskProgress::of(job),
-            open: job.accepts_tasks,
-            shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
-            credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
-            plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
-            result: result(id, job, world),
-            error: job.error.as_ref().map(|failure| JobError {
-                code: failure.code().into(),
-                detail: message::of_job(id, failure),
-                suggestions: remedy::of_job(id, job, adapters),
-            }),
-            wrong_results: job.ended.map(|_| job.wrong_result_count),
-            updated_index: Job::last_change(job, world).0,
-            updated_at: job.updated_at.to_string(),
-            ended_at: job.ended_at.map(|at| at.to_string()),
-            ..submitted
-        }
-    }
-
-    /// Adds `metadata`, `inputs` and `request`.
-    pub fn with_details(mut self, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
-        let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
-        let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
-        self.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
-        self.inputs = InputFile::all_of(job, world);
-        self.request = Some(submit::request_of(&job.submitted));
-        self
-    }
-
-    /// Returns an ETag that changes whenever the job does.
-    pub fn etag(id: JobId, job: &JobRecord, world: &World) -> String {
-        format!("\"{id}@{}\"", Job::last_change(job, world))
-    }
-
-    /// Returns the last event that changed the job's status: one of its own, or a verdict that recalled it.
-    pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
-        job.updated.max(world.verification.recalled_at(job).unwrap_or(job.updated))
-    }
 }
 
-fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
-    let verified =
-        job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count + job.cancelled_task_count);
-    let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
-    Progress {
-        planned: job.shard_count,
-        queued: job.queued_count(),
-        running: job.running_count(),
-        verified,
-        failed: u64::from(failed).max(job.failed_task_count),
-        failed_attempts: job.failed_attempt_count,
-        percent: percent(id, job, world, adapters, running),
-        remaining_ms: remaining_ms(job, running),
-    }
-}
-
-fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
-    let from_results = job.remaining_ms();
-    if running.is_empty() || job.has_next_stage() {
-        return from_results;
-    }
-    let left = job.shard_count.saturating_sub(job.accepted_count);
-    // That estimate is Little's law, which gives the time per shard.
-    let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(left));
-    running::remaining_ms(running, job.running_count(), left, turnaround_ms)
-}
-
-fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
-    if job.state == JobState::Succeeded || (job.state.is_final() && job.tasks.is_some() && job.is_complete()) {
-        return 100;
-    }
-    if job.tasks.is_some() {
-        return (job.folded_count * 100 / job.shard_count.max(1)).min(99);
-    }
-    let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
-    let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
-    let expected = adapter
-        .and_then(|adapter| adapter.reducer())
-        .filter(|_| !last.last)
-        .map_or(1, |adapter| adapter.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
-    let planned = done + 1;
-    // A stage that is not the last is followed by at least one more, whatever the adapter predicted.
-    let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
-    let before: u64 = job.shard_count - last.shards.count();
-    let now = job.accepted_count.saturating_sub(before).min(last.shards.count());
-    let permille: u128 = running.range(last.shards.first..).map(|(_, shard)| u128::from(shard.permille())).sum();
-    let share = (u128::from(now) * 1000 + permille) / 10 / u128::from(last.shards.count().max(1));
-    let percent = (u128::from(done) * 100 + share) / u128::from(stages);
-    u64::try_from(percent).unwrap_or(99).min(99)
-}
-
-fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
-    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
-    let spot_checks = world.verification.of_job(id);
-    let spot_checked = spot_checks.confirmed_count;
-    let verification = Verification { spot_checked, structural: job.shard_count.saturating_sub(spot_checked) };
-    let recalled = world.verification.recalled_at(job);
-    let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
-    let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
-    let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
-    let summary = summary.or_else(|| forge_adapters::encoding::decode(result.summary.as_deref()?));
-    Some(JobResult {
-        digest: result.digest.to_string(),
-        summary: summary.as_ref().map(ToString::to_string),
-        value: summary.as_ref().and_then(|summary| summary.value),
-        standard_error: summary.and_then(|summary| summary.standard_error),
-        version: result.version,
-        bytes: result.bytes,
-        providers: Some(spot_checks.provider_count),
-        skipped_checks: spot_checks.missed_count,
-        unconfirmed: spot_checks.is_unconfirmed,
-        recalled_index: recalled.map(|index| index.0),
-        assurance: assurance.into(),
-        error_bound,
-        verification,
-    })
-}
-
-/// Approximates the scheduler's explanation cheaply enough for lists.
-fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingReason> {
-    let since = job.updated_at.to_string();
-    let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
-    if job.reported_state() == JobState::Paused {
-        return Some(reason(Reason::Paused, "The job is paused"));
-    }
-    if job.is_awaiting_dependencies() {
-        return Some(reason(Reason::WaitingForDependencies, &Explainer(world).awaited_jobs(job)));
-    }
-    if world.jobs.is_unfunded(id) {
-        return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
-    }
-    if job.accepts_tasks && job.hold.is_some() && job.folded_count == job.shard_count {
-        return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));
-    }
-    if job.state != JobState::Queued {
-        return None;
-    }
-    Some(if world.agents.connected().next().is_none() {
-        reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.workers().any_meets(&job.demand(0)) {
-        reason(Reason::NoMatchingAgent, "No agent meets the requirements")
-    } else {
-        reason(Reason::NoFreeSlot, ALL_BUSY)
-    })
-}
-
-pub(crate) const ALL_BUSY: &str = "All matching agents are busy";
+/// The waiting reason of a queued job that nothing else holds up.
+pub const ALL_BUSY: &str = "All matching agents are busy";
 
 /// The query parameters that select jobs.
 #[derive(Clone, PartialEq, Default, Debug, IntoParams)]

@@ -1,12 +1,11 @@
 //! Account balances, statements and payouts.
 
 use crate::csv;
-use forge_event::{TransferId, named};
-use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
+use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-pub use forge_projections::ledger::Account;
+pub use forge_contract::ledger::Account;
 
 /// The balance of one account.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -103,26 +102,6 @@ pub struct Payout {
     pub reference: Option<String>,
     /// Why the operator declined the payout. Null unless it was returned.
     pub reason: Option<String>,
-}
-
-impl Payout {
-    pub fn of(id: TransferId, payout: &PayoutRecord) -> Payout {
-        let (state, reference, reason) = match &payout.settled {
-            None => (PayoutState::Pending, None, None),
-            Some((_, Settlement::Paid { reference })) => (PayoutState::Paid, Some(reference.clone()), None),
-            Some((_, Settlement::Returned { reason })) => (PayoutState::Returned, None, Some(reason.clone())),
-        };
-        Payout {
-            id: id.to_string(),
-            provider: payout.provider.to_string(),
-            amount: payout.amount.to_string(),
-            state,
-            requested_at: payout.requested_at.to_string(),
-            settled_at: payout.settled.as_ref().map(|(at, _)| at.to_string()),
-            reference,
-            reason,
-        }
-    }
 }
 
 named! {

@@ -2,7 +2,7 @@
 
 use crate::code::Code;
 use crate::remedy::Suggestion;
-use forge_projections::{CommandError, FieldFault, NotAccepting, Rejection, Remedy};
+use forge_contract::{CommandError, FieldFault, NotAccepting, Rejection, Remedy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;

@@ -1,12 +1,9 @@
 //! Projects, quotas and API keys.
 
 use crate::requests::QuotaRequest;
-use crate::{schema, text};
+use crate::schema;
 use forge_event::*;
-use forge_projections::World;
-use forge_projections::ledger::Account;
 
-use forge_projections::tenants::{Key as KeyRecord, Project as ProjectRecord};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -68,52 +65,9 @@ pub struct Quota {
 }
 
 impl Quota {
-    pub fn of(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
-        let set = &project.quota;
-        let load = world.jobs.load(id);
-        let quota = quota_body(set);
-        let credits = set.credits.map(|credits| credits.to_string());
-        Quota {
-            project: id.to_string(),
-            limits: Limits {
-                credits,
-                shards: set.shards,
-                blob_bytes: project.blob_bytes_max(),
-                blob_count: project.blob_count_max(),
-                vmem_bytes: project.accumulator_bytes_max(),
-                uploads: project.uploads_max(),
-                credits_per_day: quota.credits_per_day.clone(),
-                submissions_per_minute: set.submissions_per_minute,
-            },
-            used: Used {
-                credits: world.ledger.escrow(id).to_string(),
-                shards: load.started_count,
-                blob_bytes: world.tenants.blobs().usage(id).bytes,
-                blob_count: world.tenants.blobs().usage(id).count,
-                vmem_bytes: load.accumulator_bytes,
-                credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
-                submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
-            },
-            quota,
-        }
-    }
-
     /// Returns an ETag that changes with the limits but not with usage. `set` is the event that set the limits.
     pub fn etag(id: ProjectId, set: EventIndex) -> String {
         format!("\"{id}@{set}\"")
-    }
-}
-
-fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
-    QuotaRequest {
-        credits: set.credits.map(|credits| credits.to_string()),
-        shards: set.shards,
-        blob_bytes: set.blob_bytes,
-        blob_count: set.blob_count,
-        vmem_bytes: set.vmem_bytes,
-        uploads: set.uploads,
-        credits_per_day: set.credits_per_day.map(|credits| credits.to_string()),
-        submissions_per_minute: set.submissions_per_minute,
     }
 }
 
@@ -135,31 +89,6 @@ pub struct Project {
     pub allowed_providers: Vec<String>,
     /// Their names, in the same order.
     pub allowed_provider_names: Vec<String>,
-}
-
-impl Project {
-    /// `used_bytes` comes from [`World::accumulator_bytes_by_project`].
-    pub fn of(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
-        let providers = || world.scheduler.workers().allowed_providers(id);
-        Project {
-            id: id.to_string(),
-            name: project.name.clone(),
-            quota: project.quota.credits.map(|q| q.to_string()),
-            quota_overrides: quota_body(&project.quota),
-            weight: project.weight,
-            available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
-            escrow: world.ledger.escrow(id).to_string(),
-            allowed_providers: providers().map(|id| id.to_string()).collect(),
-            allowed_provider_names: providers()
-                .filter_map(|id| Some(world.agents.provider(id)?.name.clone()))
-                .collect(),
-            vmem: VMem {
-                used_bytes,
-                charged_bytes: world.jobs.load(id).accumulator_bytes,
-                budget_bytes: project.accumulator_bytes_max(),
-            },
-        }
-    }
 }
 
 named! {
@@ -188,27 +117,6 @@ pub struct Key {
     pub provider_name: Option<String>,
     pub expires_at: Option<String>,
     pub state: KeyState,
-}
-
-impl Key {
-    pub fn of(id: KeyId, key: &KeyRecord, world: &forge_projections::World, at: Timestamp) -> Key {
-        let state = match () {
-            () if key.revoked.is_some() => KeyState::Revoked,
-            () if !key.is_live(at) => KeyState::Expired,
-            () => KeyState::Active,
-        };
-        Key {
-            id: id.to_string(),
-            label: key.label.clone(),
-            scopes: key.scopes.clone(),
-            project: key.project.map(|p| p.to_string()),
-            provider: key.provider.map(|p| p.to_string()),
-            project_name: key.project.and_then(|id| Some(world.tenants.project(id)?.name.clone())),
-            provider_name: key.provider.and_then(|id| Some(world.agents.provider(id)?.name.clone())),
-            expires_at: key.expires_at.map(|t| t.to_string()),
-            state,
-        }
-    }
 }
 
 /// A single-use link that logs in to the dashboard.

@@ -5,7 +5,7 @@ use forge_event::Credits;
 use serde_json::Value;
 use std::borrow::Cow;
 
-pub use forge_projections::demand::size as binary_bytes;
+pub use forge_contract::units::size as binary_bytes;
 
 pub use forge_adapters::results::format::{counted, grouped, rounded, rounded_to};
 

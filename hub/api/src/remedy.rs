@@ -8,10 +8,9 @@ use crate::readable::shell_word;
 use crate::task::Cause;
 use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
 use forge_adapters::fields::duration;
+use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
+use forge_contract::{Adapters, Remedy};
 use forge_event::*;
-use forge_projections::adapter::{Adapter, DEFAULT_ADVICE};
-use forge_projections::jobs::Job as JobRecord;
-use forge_projections::{Adapters, Remedy, RowOutcome, TaskRow};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -111,14 +110,22 @@ fn size(bytes: u64) -> String {
     }
 }
 
+/// The facts about a failed job that its remedies depend on.
+pub struct FailedJob<'a> {
+    pub submitted: &'a JobSubmitted,
+    pub has_added_tasks: bool,
+    pub has_succeeded_tasks: bool,
+    /// Returns the memory that a shard reserves.
+    pub memory_bytes_of: &'a dyn Fn(ShardIndex) -> u64,
+}
+
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
-pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Suggestion> {
-    let retry_with = |change, limits| match job.stages.iter().any(|stage| stage.added_spec.is_some()) {
+pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn Adapters) -> Vec<Suggestion> {
+    let retry_with = |change, limits| match job.has_added_tasks {
         true => row!("{change}; tasks were added to this job, so that takes a new one"),
-        false => Suggestion::retry(change, &id.to_string(), job.succeeded_task_count > 0, limits),
+        false => Suggestion::retry(change, &id.to_string(), job.has_succeeded_tasks, limits),
     };
     let retry = |change| retry_with(change, Vec::new());
-    let Some(failure) = &job.error else { return Vec::new() };
     match failure {
         Failure::Cancelled(_) => Vec::new(),
         Failure::Deadline(limit) => {
@@ -155,7 +162,7 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
             ],
         },
         Failure::ShardCrashed(shard) => {
-            let reserved = Some(job.demand(*shard).resources().memory_bytes).filter(|bytes| *bytes > 0);
+            let reserved = Some((job.memory_bytes_of)(*shard)).filter(|bytes| *bytes > 0);
             let more = reserved.map(|bytes| RaisedLimit::MemoryBytes(bytes.saturating_mul(2)));
             vec![retry_with("if the shard ran out of memory, reserve more", Vec::from_iter(more))]
         }
@@ -196,14 +203,6 @@ pub fn of_job(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugges
                 vec![row!("{advice}")]
             }
         },
-    }
-}
-
-/// Returns what to do about a task that has failed with this cause.
-pub fn of_task(row: &TaskRow, cause: Cause) -> Vec<Suggestion> {
-    match &row.outcome {
-        RowOutcome::Abandoned(why) if !of_code(why.code()).is_empty() => of_code(why.code()),
-        _ => of_code(cause.name()),
     }
 }
 

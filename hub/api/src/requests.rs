@@ -7,10 +7,10 @@ use crate::fields::formats::{self, id, line, valid, valid_duration};
 use crate::fields::{Request, filled, request};
 use crate::text;
 use forge_adapters::fields::{Type, list};
+use forge_contract::FieldFault;
+use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
 use forge_event::*;
-use forge_projections::FieldFault;
-use forge_projections::tenants::UPLOADS_MAX;
 use serde_json::Value;
 use std::sync::LazyLock;
 

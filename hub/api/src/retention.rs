@@ -2,11 +2,10 @@
 
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{Request, request};
-use crate::text;
 use forge_adapters::fields::Type;
+use forge_contract::FieldFault;
+use forge_contract::limits::RETENTION_MS;
 use forge_event::{DurationMs, ProjectId, ProjectRetentionSet, RetentionChanged};
-use forge_projections::rules::RETENTION_MS;
-use forge_projections::{FieldFault, World};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -33,13 +32,6 @@ pub struct Retention {
     /// The longest that any project keeps its finished jobs and unused uploads. Null means no limit.
     #[schema(example = "365d")]
     pub period: Option<String>,
-}
-
-impl Retention {
-    pub fn of(world: &World) -> Retention {
-        let period = world.tenants.cluster_retention().map(show_period);
-        Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
-    }
 }
 
 /// Distinguishes an explicit null, `Some(None)`, from an absent field, `None`.
@@ -97,16 +89,4 @@ pub struct ProjectRetention {
     pub cluster_period: Option<String>,
     /// The shorter of the two, which applies.
     pub effective_period: Option<String>,
-}
-
-impl ProjectRetention {
-    /// Returns `None` if there is no such project.
-    pub fn of(id: ProjectId, world: &World) -> Option<ProjectRetention> {
-        Some(ProjectRetention {
-            project: id.to_string(),
-            period: world.tenants.project(id)?.retention.map(show_period),
-            cluster_period: world.tenants.cluster_retention().map(show_period),
-            effective_period: world.retention_of(id).map(show_period),
-        })
-    }
 }

@@ -39,7 +39,7 @@ pub type RunningShards = BTreeMap<ShardIndex, AttemptProgress>;
 ///
 /// The `reported` shards continue at their mean speed. Each of the others takes `turnaround_ms` or, before the job's first
 /// result, as long as the reported ones will have taken.
-pub(crate) fn remaining_ms(
+pub fn remaining_ms(
     reported: &RunningShards,
     running_count: u64,
     left_count: u64,

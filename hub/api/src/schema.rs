@@ -24,15 +24,15 @@ macro_rules! enum_schemas {
 }
 
 enum_schemas! {
-    AgentState in forge_projections::agents: "Whether an agent is connected and accepting work.";
-    EnrolmentState in forge_projections::agents: "Whether an enrolment token can be used, and if not, why.";
-    JobState in forge_projections::jobs: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
-    Reason in forge_projections::explain: "Why a job, shard or agent is in its current state.";
+    AgentState in forge_contract::states: "Whether an agent is connected and accepting work.";
+    EnrolmentState in forge_contract::states: "Whether an enrolment token can be used, and if not, why.";
+    JobState in forge_contract::states: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
+    Reason in forge_contract::states: "Why a job, shard or agent is in its current state.";
     Phase in forge_event: "What a running task is doing. It is `assigned` for its first few seconds.";
     RequeueReason in forge_event: "Why an attempt ended without finishing its task.";
     Role in forge_event: "The purpose of an attempt.";
     Scope in forge_event: "A permission of an API key.";
     TrustLevel in forge_event: "How far the hub trusts an agent's results. New agents start on probation.";
     TrustReason in forge_event: "Why an agent's trust level changed.";
-    Verdict in forge_projections::explain: "Whether an agent could run a shard.";
+    Verdict in forge_contract::states: "Whether an agent could run a shard.";
 }

@@ -9,12 +9,12 @@ use crate::fields::{self, Request, filled, request};
 use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::{Faults, did_you_mean, excerpt};
 use forge_adapters::fields::{Field, Type, list, optional};
+use forge_contract::adapter::{Adapter, CheckedSpec, whole_number};
+use forge_contract::export::{canonical_request, verify_mode};
+use forge_contract::limits::QUORUM_COPIES_MAX;
+use forge_contract::{Adapters, FieldFault};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
 use forge_event::*;
-use forge_projections::adapter::{Adapter, CheckedSpec, whole_number};
-use forge_projections::export::{canonical_request, verify_mode};
-use forge_projections::rules::QUORUM_COPIES_MAX;
-use forge_projections::{Adapters, FieldFault};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 

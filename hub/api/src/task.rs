@@ -2,16 +2,14 @@
 
 use crate::job::TaskProgress;
 use crate::readable::{binary_bytes, grouped, span};
-use crate::remedy::{self, Suggestion};
+use crate::remedy::Suggestion;
 use crate::task_attempt::{EarlierAttempt, Phase};
 use crate::text;
 use crate::tree::FileEntry;
 use forge_adapters::command::{
-    Log, Outcome, Outputs, PATH_BYTES_MAX, TREE_ENTRIES_MAX, TaskList, TaskResult, TaskValue, TreeEntry, tree_digest,
+    Outcome, Outputs, PATH_BYTES_MAX, TREE_ENTRIES_MAX, TaskList, TaskResult, TreeEntry, tree_digest,
 };
-use forge_event::{Abandonment, named};
-use forge_projections::explain::message;
-use forge_projections::{RowOutcome, TaskRow};
+use forge_event::named;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -157,37 +155,6 @@ impl Task {
         let outputs = tasks.saved_paths(self.task, values, &entries).into_iter().zip(entries);
         self.outputs = outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect();
     }
-
-    /// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
-    /// and `attempt`, which depend on the scheduler until then.
-    pub fn of(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
-        let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
-        if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(TaskFailure::of)) {
-            task.suggestions = remedy::of_task(row, cause);
-            task.cause = Some(cause);
-            task.signal = signal;
-            task.detail = Some(detail);
-        }
-        if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
-            && let Some(result) = TaskResult::decode(bytes)
-        {
-            let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
-
-            let mean = |total: u64| total / row.map_or(1, |row| row.batch.count());
-            task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
-            task.exit_code = result.exit_code();
-            task.fields = result.parsed_fields();
-            task.duration_ms = Some(mean(result.duration_ms));
-            task.cpu_ms = Some(mean(result.cpu_ms));
-            task.peak_memory_bytes = result.sampled_memory_bytes();
-            task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
-            task.stdout_bytes = written(result.stdout);
-            task.stderr_bytes = written(result.stderr);
-            task.output_count = result.outputs.count() as u32;
-        }
-        let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
-        Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
-    }
 }
 
 /// Why a task failed, as in the fields of [`Task`].
@@ -201,24 +168,12 @@ pub struct TaskFailure {
 }
 
 impl TaskFailure {
-    /// Returns `None` unless the task has failed.
-    pub fn of(row: &TaskRow) -> Option<TaskFailure> {
-        match &row.outcome {
-            _ if row.has_succeeded => None,
-            RowOutcome::Cancelled => None,
-            RowOutcome::Abandoned(why @ Abandonment::Reported(_)) => {
-                Some(TaskFailure::new(Cause::NotStarted, &message::of_task(why)))
-            }
-            RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
-            RowOutcome::Result(bytes) => TaskFailure::of_result(bytes),
-        }
-    }
-
-    fn new(cause: Cause, detail: &str) -> TaskFailure {
+    pub fn new(cause: Cause, detail: &str) -> TaskFailure {
         TaskFailure { cause, exit_code: None, signal: None, detail: one_line(detail) }
     }
 
-    pub(crate) fn of_result(bytes: &[u8]) -> Option<TaskFailure> {
+    /// Describes the encoded result of an attempt that has failed.
+    pub fn of_result(bytes: &[u8]) -> Option<TaskFailure> {
         let result = TaskResult::decode(bytes)?;
         let failure = TaskFailure::new;
         Some(match result.outcome {
@@ -274,7 +229,8 @@ impl TaskFailure {
     }
 }
 
-pub(crate) fn one_line(detail: &str) -> String {
+/// Shortens a message to one line without control characters.
+pub fn one_line(detail: &str) -> String {
     text::clean(detail, DETAIL_BYTES_MAX).replace(['\n', '\t'], " ")
 }
 
@@ -362,7 +318,6 @@ pub const SORT_COLUMNS: [&str; 13] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_event::{AgentId, EventIndex, JobId, Timestamp};
 
     /// Agents write the name of a cause into the record of a failed call.
     #[test]
@@ -379,19 +334,10 @@ mod tests {
         ];
         for outcome in of_programs.into_iter().chain(others) {
             let result = TaskResult { outcome, ..TaskResult::default() };
-            let row = TaskRow {
-                batch: forge_event::Run { first: 0, last: 0 },
-                job: JobId(1),
-                task: 0,
-                sequence: 1,
-                recorded: EventIndex(2),
-                at: Timestamp(0),
-                agent: AgentId(3),
-                attempt: 1,
-                has_succeeded: false,
-                outcome: RowOutcome::Result(result.encode().into()),
-            };
-            assert_eq!(TaskFailure::of(&row).map(|failure| failure.cause.name()), Some(result.outcome.cause()));
+            assert_eq!(
+                TaskFailure::of_result(&result.encode()).map(|failure| failure.cause.name()),
+                Some(result.outcome.cause())
+            );
         }
     }
 }

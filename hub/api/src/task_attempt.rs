@@ -1,9 +1,6 @@
 //! The attempts at a task before its last.
 
-use crate::task::{TaskFailure, one_line};
-use forge_adapters::command::TaskResult;
 use forge_event::RequeueReason;
-use forge_projections::EndedAttempt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -24,36 +21,4 @@ pub struct EarlierAttempt {
     pub duration_ms: Option<u64>,
     /// Whether it printed anything that its agent could deliver. Pass `of_attempt` to read that.
     pub has_logs: bool,
-}
-
-impl From<EndedAttempt> for EarlierAttempt {
-    fn from(ended: EndedAttempt) -> EarlierAttempt {
-        use RequeueReason::*;
-        let result = ended.result.as_deref().and_then(TaskResult::decode);
-        let detail = match ended.reason {
-            _ if let Some(reported) = &ended.reported => one_line(&reported.text),
-            TaskFailed | OutOfMemory
-                if let Some(failure) = ended.result.as_deref().and_then(TaskFailure::of_result) =>
-            {
-                failure.detail
-            }
-            Preempted => "stopped because its agent was shutting down".into(),
-            Checkpointed => "saved a checkpoint".into(),
-            Moved => "moved to an agent that could start it sooner".into(),
-            Unfunded => "stopped for lack of credits".into(),
-            Revoked => "its agent left, or was no longer allowed to run it".into(),
-            Expired => "its lease expired".into(),
-            Crashed => "its agent crashed".into(),
-            other => other.name().replace('-', " "),
-        };
-        EarlierAttempt {
-            attempt: ended.lease.attempt,
-            agent: ended.agent.to_string(),
-            ended_at: ended.ended_at.to_string(),
-            reason: ended.reason,
-            detail,
-            duration_ms: result.as_ref().map(|result| result.duration_ms),
-            has_logs: result.is_some_and(|result| result.stdout.or(result.stderr).is_some()),
-        }
-    }
 }

@@ -5,7 +5,7 @@ use crate::fields::{Request, request};
 use forge_adapters::fields::{Type, optional};
 use forge_event::{VerificationChanged, VerificationSetting};
 
-use forge_projections::{FieldFault, World};
+use forge_contract::FieldFault;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -25,18 +25,6 @@ pub struct Setting {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Settings {
     pub data: Vec<Setting>,
-}
-
-impl Settings {
-    pub fn of(world: &World) -> Settings {
-        let shown = |setting: VerificationSetting| Setting {
-            name: setting.name().into(),
-            value: world.verification.setting(setting),
-            default: setting.default_value(),
-            meaning: setting.meaning().into(),
-        };
-        Settings { data: VerificationSetting::ALL.map(shown).into() }
-    }
 }
 
 /// Body of `PATCH /v1/verification`: setting values by name.

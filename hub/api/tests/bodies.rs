@@ -2,9 +2,9 @@
 
 use forge_api::job::Job;
 use forge_api::{Code, Problem, agent, key, page, project, submit};
+use forge_contract::adapter::*;
+use forge_contract::{FieldFault, Rejection};
 use forge_event::*;
-use forge_projections::adapter::*;
-use forge_projections::{FieldFault, Rejection};
 use serde_json::{Value, json};
 
 /// An adapter whose spec is `{"shards": n}`.

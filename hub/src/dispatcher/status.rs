@@ -3,8 +3,9 @@
 
 use super::join::agent_of_key;
 use super::listener::close;
+use crate::bodies;
 use crate::handle::Hub;
-use forge_api::agent::{Agent, AgentStatus, Provider};
+use forge_api::agent::AgentStatus;
 use forge_projections::explain::Explainer;
 use forge_protocol::CloseCode;
 use quinn::Connection;
@@ -27,9 +28,9 @@ async fn response(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<
         let known = world.agents.get(agent)?;
         let owner = world.agents.provider(known.provider);
         Some(json!(AgentStatus {
-            agent: Agent::of(agent, known, world),
-            earnings: owner.map(|owner| Provider::of(known.provider, &owner.name, world)),
-            explanation: Explainer(world).agent(agent, false).map(Into::into),
+            agent: bodies::agent(agent, known, world),
+            earnings: owner.map(|owner| bodies::provider(known.provider, &owner.name, world)),
+            explanation: Explainer(world).agent(agent, false).map(bodies::explanation),
         }))
     });
     let body = body.ok_or(CloseCode::Unknown)?;

@@ -2,6 +2,7 @@
 
 use super::request::ApiRequest;
 use super::response::{self, ApiError, history_problem};
+use crate::bodies;
 use crate::handle::Hub;
 use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -139,7 +140,7 @@ impl View {
 
     /// Builds the status of a job in `world`, which is the state of this view.
     pub fn job(&self, id: JobId, job: &JobRecord, world: &World) -> Job {
-        Job::of(id, job, world, self.hub.adapters(), &self.running_shards(id, world))
+        bodies::job(id, job, world, self.hub.adapters(), &self.running_shards(id, world))
     }
 
     /// Returns the index of the state's last event.

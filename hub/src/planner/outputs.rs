@@ -1,8 +1,9 @@
 //! Declares the files of a job's result as its outputs, and stores a document that is too large for the log.
 
+use crate::bodies;
 use crate::handle::Hub;
 use forge_adapters::{encoding, result_format};
-use forge_api::file::{InputFile, output_name};
+use forge_api::file::output_name;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault, Metadata};
@@ -41,7 +42,7 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
 /// Returns the names that clients give to the document's files.
 fn file_names(hub: &Hub, id: JobId, document: &[u8]) -> Option<BTreeMap<Digest, String>> {
     let (submitted, inputs) =
-        hub.read(|w| w.jobs.get(id).map(|job| (job.submitted.clone(), InputFile::all_of(job, w))))?;
+        hub.read(|w| w.jobs.get(id).map(|job| (job.submitted.clone(), bodies::input_files(job, w))))?;
     let spec: Value = serde_json::from_slice(&submitted.spec).ok()?;
     let report = (result_format(&submitted.kind)?.report)(document, &spec, &Metadata::new()).ok()?;
     Some(report.files.iter().map(|output| (output.file.digest, output_name(&report, output, &inputs))).collect())

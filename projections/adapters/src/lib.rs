@@ -100,25 +100,6 @@ pub fn has_tasks(kind: &str) -> bool {
     TASK_KINDS.contains(&kind)
 }
 
-/// Returns the tasks of a job, or `None` if it has not been planned or its kind has none.
-pub fn tasks_of(job: &forge_projections::jobs::Job) -> Option<command::TaskList> {
-    use command::{TaskList, Tasks};
-    let plans = match job.submitted.kind.as_str() {
-        _ if job.stages.is_empty() => return None,
-        command::KIND => job
-            .stages
-            .iter()
-            .map(|stage| Tasks::of(stage.spec(&job.submitted), &stage.plan_body))
-            .collect::<Option<_>>()?,
-        python::KIND => {
-            let spec: python::Spec = serde_json::from_slice(&job.submitted.spec).ok()?;
-            alloc::vec![spec.tasks(job.shard_count).ok()?]
-        }
-        _ => return None,
-    };
-    Some(TaskList::new(plans, job.submitted.is_open))
-}
-
 /// The adapters built into this binary.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Registry;

@@ -7,18 +7,10 @@ use alloc::string::String;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
+pub use forge_contract::states::EnrolmentState;
+
 /// How long a token stays listed once it no longer works. This also covers replays of the request that created it.
 const ENDED_KEPT: DurationMs = DurationMs(86_400_000);
-
-named! {
-    /// Whether an enrolment token can be used, and if not, why.
-    pub enum EnrolmentState {
-        Active = "active",
-        Spent = "spent",
-        Expired = "expired",
-        Revoked = "revoked",
-    }
-}
 
 /// A token with which agents enrol.
 #[derive(Clone, Serialize, Deserialize, Debug)]

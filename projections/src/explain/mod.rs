@@ -6,15 +6,15 @@
 mod agent;
 mod funnel;
 mod job;
-pub mod message;
 pub mod reuse;
 mod shard;
 mod suggestions;
 mod waiting;
 
+pub use forge_contract::message;
+pub use forge_contract::states::{Reason, Verdict};
 pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
-use crate::demand::size;
 use crate::jobs::Job;
 use crate::remedy::Remedy;
 use crate::world::World;
@@ -22,6 +22,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
 use forge_event::*;
+use message::describe;
 
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
@@ -29,97 +30,6 @@ const AGENTS_MAX: usize = 20;
 const NAMED_DEPENDENCIES_MAX: usize = 3;
 /// Maximum number of relaxed requirements that are evaluated for suggestions.
 const SUGGESTIONS_MAX: usize = 8;
-
-named! {
-    /// Why a job, shard or agent is in its current state. The names are part of the REST API.
-    pub enum Reason {
-        /// The job's next stage has not been split into shards yet.
-        Planning = "planning",
-        /// Some of the jobs that this one runs after have not finished yet.
-        WaitingForDependencies = "waiting-for-dependencies",
-        /// The project cannot currently pay for the job.
-        WaitingForCredits = "waiting-for-credits",
-        /// The shard is backing off after a failed attempt.
-        BackingOff = "backing-off",
-        /// The only eligible agents have already failed this shard, so it briefly waits for another one.
-        AvoidingAgents = "avoiding-agents",
-        /// No agent has enrolled yet.
-        NoAgents = "no-agents",
-        /// No connected agent meets the requirements.
-        NoMatchingAgent = "no-matching-agent",
-        /// Every agent that meets the requirements is offline.
-        AllAgentsLost = "all-agents-lost",
-        /// All agents that meet the requirements are draining.
-        AllAgentsDraining = "all-agents-draining",
-        /// All agents that meet the requirements are busy.
-        NoFreeSlot = "no-free-slot",
-        /// The project has reached its quota of running shards.
-        ProjectLimit = "project-limit",
-        /// The job is running as many tasks or shards as its `max_concurrency` allows.
-        ConcurrencyLimit = "concurrency-limit",
-        /// The job is open, and all of its tasks so far have finished.
-        AwaitingTasks = "awaiting-tasks",
-        /// Other projects are ahead in the queue.
-        BehindOtherProjects = "behind-other-projects",
-        /// Other jobs of the same project are ahead in the queue.
-        BehindOtherJobs = "behind-other-jobs",
-        /// The job is paused.
-        Paused = "paused",
-        /// The next event batch will assign the shard.
-        NextInLine = "next-in-line",
-        /// An agent holds the shard's lease.
-        Leased = "leased",
-        /// The result has been accepted, but its agent has not signed it yet.
-        AwaitingSignature = "awaiting-signature",
-        /// The shard's result is signed and aggregated.
-        Done = "done",
-        /// All results are in, and spot checks are still running.
-        Verifying = "verifying",
-        /// All results are aggregated, and the result document is being built.
-        Reducing = "reducing",
-        /// The job has succeeded, failed or been cancelled.
-        JobFinished = "job-finished",
-        /// The agent was removed from the cluster.
-        Removed = "removed",
-        /// The agent is quarantined and has reached its lease limit.
-        Quarantined = "quarantined",
-        /// The agent is on probation and has reached its lease limit.
-        Probation = "probation",
-        /// The agent has never connected.
-        NeverJoined = "never-joined",
-        /// The agent is disconnected.
-        Offline = "offline",
-        /// The agent is draining.
-        Draining = "draining",
-        /// The agent's lease window is full.
-        WindowFull = "window-full",
-        /// The pending shards need cores, memory, GPUs or scratch space that running shards have reserved.
-        ResourcesReserved = "resources-reserved",
-        /// No job has pending shards.
-        NothingPending = "nothing-pending",
-        /// The agent does not meet the requirements of any pending shard.
-        NoMatchingWork = "no-matching-work",
-    }
-}
-
-named! {
-    /// Whether an agent could run a shard.
-    pub enum Verdict {
-        /// Eligible, with a free slot.
-        Free = "free",
-        /// Eligible, but without a free slot.
-        Busy = "busy",
-        /// Does not meet a requirement.
-        Excluded = "excluded",
-        Draining = "draining",
-        Offline = "offline",
-        Removed = "removed",
-        /// Has already failed this shard.
-        Avoided = "avoided",
-        /// Holds the shard's lease.
-        Assigned = "assigned",
-    }
-}
 
 /// The number of agents (or jobs) that remain after applying one more filter.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -188,19 +98,6 @@ fn time_left(now: Timestamp, then: Timestamp) -> String {
         ms @ 10_000..600_000 => alloc::format!("{} s", ms / 1000),
         ms @ 600_000..36_000_000 => alloc::format!("{} min", ms / 60_000),
         ms => alloc::format!("{} h", ms / 3_600_000),
-    }
-}
-
-/// Lists the non-zero amounts, as in "2 cores, 4 GiB of memory and 1 GPU".
-fn describe(Resources { cores, memory_bytes, gpus, scratch_bytes }: Resources) -> String {
-    let counted = |count, noun| alloc::format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    let mut parts = alloc::vec![counted(cores, "core")];
-    parts.extend((memory_bytes > 0).then(|| size(memory_bytes) + " of memory"));
-    parts.extend((gpus > 0).then(|| counted(gpus, "GPU")));
-    parts.extend((scratch_bytes > 0).then(|| size(scratch_bytes) + " of scratch space"));
-    match parts.split_last() {
-        Some((last, others @ [_, ..])) => alloc::format!("{} and {last}", others.join(", ")),
-        _ => parts.concat(),
     }
 }
 

@@ -3,18 +3,18 @@
 //! An exported event includes derived fields that the log does not store: causes, per-project sequence numbers and
 //! ledger entries. They are computed when the event is applied, so events are rendered while a [`World`] folds.
 
-mod data;
 mod exporter;
-pub(crate) mod json;
-mod request;
 
-pub use data::{EventData, LedgerPosting, PaidShards, VerificationCounts};
 pub use exporter::Exporter;
-pub use request::{canonical_request, verify_mode};
+pub use forge_contract::export::{EventData, json};
 
+use crate::jobs::Job;
+use crate::verification::JobChecks;
 use crate::world::{EventMetadata, RetiredJob, World, job_of};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_contract::export::{Context, LedgerPosting};
+use forge_event::unit::signed;
 use forge_event::*;
 use json::{Object, fields};
 
@@ -109,7 +109,7 @@ pub fn render(
     let job = id.and_then(|id| world.jobs.get(id));
     let checks = id.map(|id| world.verification.of_job(id));
     let checks = checks.unwrap_or_default();
-    render_in(place, &data::Context { index: place.index, event, meta, by, world, job, checks })
+    render_in(place, by, event, meta, world, job, checks)
 }
 
 /// Like [`render`] without metadata, for an event of a job that has retired from `world`.
@@ -122,11 +122,36 @@ pub fn render_retired(
 ) -> Exported {
     let job = Some(&record.job);
     let checks = record.checks;
-    render_in(place, &data::Context { index: place.index, event, meta: None, by, world, job, checks })
+    render_in(place, by, event, None, world, job, checks)
 }
 
-fn render_in(place: EventPlace, context: &data::Context<'_>) -> Exported {
-    let data::Context { event, meta, by, world, job, .. } = *context;
+/// `job` and `checks` describe the event's job, which may have retired from `world`.
+fn render_in(
+    place: EventPlace,
+    by: Option<&RequestOrigin>,
+    event: &Event,
+    meta: Option<&EventMetadata>,
+    world: &World,
+    job: Option<&Job>,
+    checks: JobChecks,
+) -> Exported {
+    let entries = meta.map(|meta| meta.entries.clone()).or_else(|| world.ledger.entries_of(event));
+    let entries = entries.into_iter().flatten();
+    let entries =
+        entries.map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) });
+    let mut context = Context {
+        index: place.index,
+        idempotency: by.and_then(|by| by.idempotency),
+        entries: entries.collect(),
+        hold: job.and_then(|job| job.hold).map(|hold| hold.transfer),
+        shard_count: job.map_or(0, |job| job.shard_count),
+        ..Context::default()
+    };
+    match event {
+        Event::CreditAccrued(e) => context.charge_and_payout = world.ledger.charge_of(e).unwrap_or_default(),
+        Event::JobSucceeded(_) => context.assurance = job.map(|job| checks.assurance(job)),
+        _ => {}
+    }
     let project = match meta {
         Some(meta) => meta.project,
         None => world.project_of(place.index, event).or(job.map(|job| job.project())),
@@ -143,7 +168,7 @@ fn render_in(place: EventPlace, context: &data::Context<'_>) -> Exported {
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),
         by: by.copied(),
         head: None,
-        data: EventData::of(event, context),
+        data: EventData::of(event, &context),
     }
 }
 

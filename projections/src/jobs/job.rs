@@ -12,39 +12,7 @@ use alloc::vec::Vec;
 use forge_event::{JobLimit, *};
 use serde::{Deserialize, Serialize};
 
-named! {
-    /// A job's state.
-    #[derive(Default)]
-    pub enum JobState {
-        #[default]
-        Planning = "planning",
-        Queued = "queued",
-        Running = "running",
-        Reducing = "reducing",
-        Succeeded = "succeeded",
-        Failed = "failed",
-        Cancelled = "cancelled",
-        /// All results are in, and the job is waiting for spot checks.
-        Verifying = "verifying",
-        /// The client paused the job. Only [`Job::reported_state`] returns this.
-        Paused = "paused",
-    }
-}
-
-impl JobState {
-    pub fn is_final(self) -> bool {
-        matches!(self, JobState::Succeeded | JobState::Failed | JobState::Cancelled)
-    }
-
-    /// Returns the words that follow a job's ID in a sentence about this state, such as "was cancelled".
-    pub fn outcome(self) -> String {
-        match self {
-            JobState::Succeeded | JobState::Failed => self.name().into(),
-            JobState::Cancelled => "was cancelled".into(),
-            _ => alloc::format!("is {}", self.name()),
-        }
-    }
-}
+pub use forge_contract::states::JobState;
 
 /// A planned stage.
 #[derive(Clone, Serialize, Deserialize, Debug)]

@@ -11,10 +11,9 @@ mod account;
 mod admit;
 mod apply;
 mod holdback;
-mod price;
 
 pub use account::{Account, Entry};
-pub use price::Price;
+pub use forge_contract::ledger::Price;
 
 use crate::adapter::ShardCosts;
 use crate::collections::CowMap;

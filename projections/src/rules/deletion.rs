@@ -10,10 +10,8 @@ use crate::world::{RetiredChange, World};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_contract::limits::RETENTION_MS;
 use forge_event::*;
-
-/// The shortest and the longest retention period.
-pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
 
 /// Maximum number of jobs that are named as the reason why a blob cannot be deleted.
 const HOLDERS_NAMED_MAX: usize = 10;

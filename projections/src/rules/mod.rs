@@ -24,11 +24,11 @@ mod scheduling;
 mod tasks;
 mod verification;
 
-pub use deletion::{RETENTION_MS, undeletable};
+pub use deletion::undeletable;
 pub use jobs::admit::{
-    OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
+    OPEN_JOBS_MIN, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
 };
-pub use jobs::dependencies::{check_dependency, is_dependency_folder};
+pub use jobs::dependencies::check_dependency;
 pub(crate) use jobs::escrow::Escrow;
 pub use jobs::escrow::UNOBSERVED_TIME_MAX;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};

@@ -8,7 +8,7 @@ mod task_blobs;
 
 pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
 pub(crate) use project::next_midnight;
-pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project, UPLOADS_MAX};
+pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project};
 pub use task_blobs::TaskBlobs;
 
 use crate::adapter::UploadLimit;

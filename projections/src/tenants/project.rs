@@ -2,6 +2,7 @@
 
 use crate::cluster::Now;
 use alloc::string::String;
+use forge_contract::limits::UPLOADS_MAX;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -9,8 +10,6 @@ use serde::{Deserialize, Serialize};
 pub const BLOB_BYTES_MAX: u64 = 256 << 30;
 /// Default quota for the number of a project's blobs.
 pub const BLOB_COUNT_MAX: u64 = 4_000_000;
-/// Default quota for a project's concurrent uploads to one node.
-pub const UPLOADS_MAX: u32 = 64;
 /// Default quota for the accumulators of a project's open jobs. Partitions may use as much again, but never keep a job
 /// from starting.
 pub const ACCUMULATOR_BYTES_MAX: u64 = 256 << 20;

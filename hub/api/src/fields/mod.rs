@@ -4,7 +4,7 @@ pub(crate) mod formats;
 
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::Type;
-use forge_projections::FieldFault;
+use forge_contract::FieldFault;
 use serde::de::DeserializeOwned;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{AdditionalProperties, Object, Schema, SchemaType};

@@ -2,30 +2,16 @@
 
 use super::*;
 use crate::resources::Resources;
-use forge_projections::jobs::Stage;
 use serde_json::{Value, json};
-use std::sync::Arc;
 
 fn first_step(failure: Failure) -> Suggestion {
-    let stage = Stage {
-        needs: Default::default(),
-        added_spec: None,
-        checks_percent: 0,
-        reliance: Default::default(),
-        submitter: None,
-        shards: Run { first: 0, last: 0 },
-        plan_body: [].into(),
-        planned: EventIndex(6),
-        last: true,
-        discarded: false,
-        accumulator_bytes: 0,
-        shard_cost_ns: 0,
-        demand: Arc::new(Requirements { mem_bytes_min: 448 << 20, ..Requirements::default() }.into()),
+    let job = FailedJob {
+        submitted: &JobSubmitted::default(),
+        has_added_tasks: false,
+        has_succeeded_tasks: false,
+        memory_bytes_of: &|_| 448 << 20,
     };
-    let mut job = JobRecord::default();
-    job.error = Some(failure);
-    job.stages = vec![stage];
-    of_job(JobId(5), &job, &forge_adapters::Registry).remove(0)
+    of_job(JobId(5), &failure, &job, &forge_adapters::Registry).remove(0)
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Agents and their enrolment.
 
+use crate::bodies;
 use crate::handle::Hub;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
@@ -51,7 +52,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let agents = agents.filter(|(_, a)| enrolment.is_none_or(|e| a.enrolment.0 == e));
             let agents =
                 agents.filter(|(id, _)| slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow));
-            let agents = agents.map(|(id, a)| (id.0, Agent::of(id, a, world)));
+            let agents = agents.map(|(id, a)| (id.0, bodies::agent(id, a, world)));
             let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.name())));
             let agents =
                 agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.name())));
@@ -102,7 +103,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
     responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    request.respond(|world| request.access.agent(world, &id).map(|(id, agent)| Agent::of(id, agent, world))).await
+    request.respond(|world| request.access.agent(world, &id).map(|(id, agent)| bodies::agent(id, agent, world))).await
 }
 
 /// Creates an enrolment token for one agent, or a reusable one for a fleet.
@@ -117,9 +118,10 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let fact = requests::enrolment(&body, now, token.digest())?;
     let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
     let id = committed.index;
-    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| Enrolment::of(id, e, w, now)));
+    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, w, now)));
     // This node may not have applied the event yet.
-    let mut enrolment = known.unwrap_or_else(|| hub.read(|w| Enrolment::of(id, &EnrolmentRecord::new(fact), w, now)));
+    let mut enrolment =
+        known.unwrap_or_else(|| hub.read(|w| bodies::enrolment(id, &EnrolmentRecord::new(fact), w, now)));
     enrolment.token = (!committed.replayed).then(|| token.encode());
     Ok(request.created(&committed, None, &enrolment))
 }
@@ -169,7 +171,7 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Responds with the agent's state after a change.
 fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
-    let read = request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| Agent::of(agent, a, w))));
+    let read = request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| bodies::agent(agent, a, w))));
     let body = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
     let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(read.0));
     Ok(response::mark_replayed(response, replayed))

@@ -1,5 +1,6 @@
 //! Listing, looking up and deleting blobs, and signed URLs.
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
@@ -36,7 +37,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         let found = digests
             .filter(|digest| job.is_none_or(|job| blobs.is_held_by(project, digest, job)))
             .filter(|digest| unused.is_none_or(|unused| unused == blobs.holders(project, digest).next().is_none()))
-            .filter_map(|digest| Some((blobs.get(project, &digest)?.recorded.0, Blob::of(project, &digest, world)?)));
+            .filter_map(|digest| {
+                Some((blobs.get(project, &digest)?.recorded.0, bodies::blob(project, &digest, world)?))
+            });
         Ok(paging.page_of(found, world.head.events))
     })
 }

@@ -1,5 +1,6 @@
 //! Compares the states at two points in the log.
 
+use crate::bodies::{self, Subject};
 use crate::budget::Meter;
 use crate::handle::retired::{Ids, Reader, merge};
 use crate::ingress::pagination::PageRequest;
@@ -10,7 +11,7 @@ use crate::ingress::work;
 use crate::storage::past;
 use axum::http::StatusCode;
 use forge_api::Problem;
-use forge_api::diff::{Change, Diff, LogPosition, Subject};
+use forge_api::diff::{Change, Diff};
 use forge_event::*;
 use forge_projections::{Adapters, World};
 use std::io;
@@ -82,8 +83,8 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         request.rest.past.keep_state(after.clone());
     }
     let diff = Diff {
-        from: LogPosition::of(&before),
-        to: LogPosition::of(&after),
+        from: bodies::log_position(&before),
+        to: bodies::log_position(&after),
         data: page.data,
         next_page_token: page.next_page_token,
     };

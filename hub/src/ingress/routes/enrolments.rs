@@ -1,5 +1,6 @@
 //! Listing and revoking enrolment tokens. They are created in [`super::agents::enrol`].
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
@@ -29,7 +30,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         let tokens = tokens.filter(|(_, e)| request.access.sees_provider(e.provider));
         let tokens = tokens.filter(|(_, e)| provider.is_none_or(|p| e.provider == p));
         let tokens = tokens.filter(|(_, e)| states.as_ref().is_none_or(|s| s.contains(&e.state(now).name())));
-        Ok(paging.page_of(tokens.map(|(id, e)| (id.0, Enrolment::of(id, e, world, now))), world.head.events))
+        Ok(paging.page_of(tokens.map(|(id, e)| (id.0, bodies::enrolment(id, e, world, now))), world.head.events))
     })
 }
 
@@ -43,6 +44,6 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let enrolment = EventIndex(id.parse().map_err(|_| missing())?);
     let committed = request.commit(&Value::Null, EnrolmentRevoked { enrolment }).await?;
     let revoked =
-        request.hub().read(|w| Some(Enrolment::of(enrolment, w.agents.enrolments().get(enrolment)?, w, w.at)));
+        request.hub().read(|w| Some(bodies::enrolment(enrolment, w.agents.enrolments().get(enrolment)?, w, w.at)));
     Ok(request.respond_committed(StatusCode::OK, &committed, &revoked.ok_or_else(missing)?))
 }

@@ -2,15 +2,16 @@
 
 use super::stream::{self, EventFilter};
 use super::tasks::table::TaskTable;
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use forge_api::Problem;
 use forge_api::event::EventData;
 use forge_api::explain::{Explanation, LastFailure, Reason};
 use forge_api::task::TaskState;
-use forge_api::{Problem, remedy};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::explain::Explainer;
@@ -27,7 +28,7 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("job {id}"));
     let job: JobId = id.parse().map_err(|_| missing())?;
     explained(&request, job, None, |world| {
-        Explainer(world).job(job, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+        Explainer(world).job(job, request.may_see_agents()).map(bodies::explanation).ok_or_else(missing)
     })
     .await
 }
@@ -40,7 +41,7 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
     let explain = |world: &World| {
-        Explainer(world).shard(shard, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+        Explainer(world).shard(shard, request.may_see_agents()).map(bodies::explanation).ok_or_else(missing)
     };
     explained(&request, shard.job, Some(shard.shard), explain).await
 }
@@ -62,7 +63,7 @@ async fn explained(
         let mut explanation = explain(world)?;
         explanation.reuse = forge_projections::explain::reuse::describe(&world.jobs[job], shard);
         if explanation.reason == Reason::JobFinished {
-            explanation.suggestions.extend(remedy::of_job(job, &world.jobs[job], request.hub().adapters()));
+            explanation.suggestions.extend(bodies::remedies(job, &world.jobs[job], request.hub().adapters()));
         }
         Ok((EventIndex(world.head.events), failed, explanation))
     })?;
@@ -116,7 +117,7 @@ pub async fn agent(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
     let explain = |world: &World| {
         let (agent, _) = request.access.agent(world, &id)?;
-        Explainer(world).agent(agent, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+        Explainer(world).agent(agent, request.may_see_agents()).map(bodies::explanation).ok_or_else(missing)
     };
     request.respond(explain).await
 }

@@ -3,6 +3,7 @@
 use super::job_reuse;
 use super::jobs::{explained, submit_fact};
 use super::plan::check_inputs;
+use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult, mark_replayed};
@@ -83,7 +84,7 @@ async fn apply(
         let is_paused = world.jobs[job].paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished, which is an error.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
-        Ok((job, Job::etag(job, known, world), changes, known.require_open("change the job")))
+        Ok((job, bodies::job_etag(job, known, world), changes, known.require_open("change the job")))
     })?;
     if !replayed {
         request.check_if_match(&etag)?;
@@ -94,7 +95,7 @@ async fn apply(
         }
     }
     let shown = |known: &JobRecord, world: &World| {
-        (EventIndex(world.head.events), Job::etag(job, known, world), explained(job, known, world, &view))
+        (EventIndex(world.head.events), bodies::job_etag(job, known, world), explained(job, known, world, &view))
     };
     let found = view.find(|world| Ok(world.jobs.get(job).map(|known| shown(known, world))))?;
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
@@ -154,7 +155,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, Job::etag(n, j, w)));
+    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, bodies::job_etag(n, j, w)));
     let (job, state, etag) = view.find(read)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {

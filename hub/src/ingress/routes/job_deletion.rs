@@ -1,11 +1,11 @@
 //! Deleting a finished job.
 
+use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::extract::Path;
 use forge_api::Problem;
-use forge_api::job::Job;
 use forge_event::{DurationMs, JobDeleted};
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let (job, known) = request.job(world, &id)?;
         let ended_at =
             known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
-        Ok((Job::etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
+        Ok((bodies::job_etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
     })?;
     request.check_if_match(&etag)?;
     let wait = LongPoll { timeout: SETTLE_TIMEOUT, since: None };

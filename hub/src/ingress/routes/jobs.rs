@@ -2,6 +2,7 @@
 
 use super::dependencies;
 use super::plan::{check_inputs, planned};
+use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -105,17 +106,17 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         }
         let changed = |w: &World| match (wait.since, w.jobs.get(number)) {
             (None, _) => w.jobs.has_ended(number),
-            (Some(since), Some(job)) => Job::last_change(job, w).0 > since,
+            (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
             // A retired job changes only if it is recalled.
-            (Some(since), None) => known.ended.is_none() || Job::last_change(&known, w).0 > since,
+            (Some(since), None) => known.ended.is_none() || bodies::last_change(&known, w).0 > since,
         };
         in_time = wait.until(&request, changed).await;
         request.recheck_key()?;
     }
     let adapters = request.hub().adapters();
-    let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, &view).with_details(n, j, w, adapters);
+    let shown = |n: JobId, j: &JobRecord, w: &World| bodies::with_details(explained(n, j, w, &view), n, j, w, adapters);
     let read = |w: &World| {
-        request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j, w), shown(n, j, w), (n, j.clone())))
+        request.job(w, &id).map(|(n, j)| (w.head.events, bodies::job_etag(n, j, w), shown(n, j, w), (n, j.clone())))
     };
     let (index, etag, mut job, (number, known)) = view.find(read)?;
     // A job can still be followed while its blobs are out of reach.
@@ -138,7 +139,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, EventIndex(index))))
 }
 
-/// Like [`Job::of`], but with the more precise waiting reason from the scheduler's explanation.
+/// Like [`bodies::job`], but with the more precise waiting reason from the scheduler's explanation.
 pub fn explained(id: JobId, known: &JobRecord, world: &World, view: &View) -> Job {
     let mut job = view.job(id, known, world);
     if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, false)) {

@@ -1,5 +1,6 @@
 //! API keys. A key's secret is generated here and returned once; the log stores only its digest.
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -59,7 +60,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         let keys = paging.in_order(world.tenants.keys()).filter(|(id, _)| paging.includes(id.0));
         let keys = keys.filter(|(_, k)| project.is_none() || k.project == project);
         let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
-        let keys = keys.map(|(id, k)| (id.0, Key::of(id, k, world, now)));
+        let keys = keys.map(|(id, k)| (id.0, bodies::key(id, k, world, now)));
         let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.name())));
         Ok(paging.page_of(keys, world.head.events))
     })
@@ -77,7 +78,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let now = view.now();
     view.respond(|world| {
         let key = world.tenants.key(number);
-        key.map(|k| Key::of(number, k, world, now)).ok_or_else(|| missing(&id))
+        key.map(|k| bodies::key(number, k, world, now)).ok_or_else(|| missing(&id))
     })
 }
 
@@ -103,8 +104,9 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         }
     }
     let now = request.hub().clock().now();
-    let read =
-        request.hub().read(|w| (w.head.events, w.tenants.key(number).map(|k| Key::of(number, k, w, now.max(w.at)))));
+    let read = request
+        .hub()
+        .read(|w| (w.head.events, w.tenants.key(number).map(|k| bodies::key(number, k, w, now.max(w.at)))));
     let key = read.1.ok_or_else(|| missing(&id))?;
     Ok(response::with_log_index(response::json(StatusCode::OK, &key), EventIndex(read.0)))
 }

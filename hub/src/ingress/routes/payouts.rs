@@ -1,5 +1,6 @@
 //! Payouts. A provider requests its earnings, and an operator pays them outside the hub.
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
@@ -23,7 +24,7 @@ pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) ->
     let fact = requests::payout(&body, provider)?;
     let committed = request.commit(&body, fact.clone()).await?;
     let open = PayoutRecord { provider, amount: fact.amount, requested_at: committed.at, settled: None };
-    Ok(request.created(&committed, None, &Payout::of(TransferId::from_event(committed.index), &open)))
+    Ok(request.created(&committed, None, &bodies::payout(TransferId::from_event(committed.index), &open)))
 }
 
 /// Lists payouts, newest first.
@@ -39,7 +40,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let payouts = paging.in_order(world.ledger.payouts()).filter(|(id, _)| paging.includes(id.0));
             let payouts = payouts.filter(|(_, p)| request.access.sees_provider(p.provider));
             let payouts = payouts.filter(|(_, p)| provider.is_none_or(|provider| p.provider == provider));
-            let payouts = payouts.map(|(id, p)| (id.0, Payout::of(id, p)));
+            let payouts = payouts.map(|(id, p)| (id.0, bodies::payout(id, p)));
             let payouts = payouts.filter(|(_, p)| states.as_ref().is_none_or(|s| s.contains(&p.state.name())));
             Ok(paging.page_of(payouts, world.head.events))
         })
@@ -79,5 +80,5 @@ async fn settle(request: &ApiRequest, id: &str, body: &serde_json::Value, settle
     };
     let committed = request.commit(body, event).await?;
     known.settled.get_or_insert((committed.at, settlement));
-    Ok(request.respond_committed(StatusCode::OK, &committed, &Payout::of(payout, &known)))
+    Ok(request.respond_committed(StatusCode::OK, &committed, &bodies::payout(payout, &known)))
 }

@@ -1,6 +1,7 @@
 //! The retention period of a project.
 
 use super::projects::visible_project;
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
@@ -12,7 +13,7 @@ use forge_event::{ProjectId, Scope};
 use forge_projections::World;
 
 fn retention_of(world: &World, id: ProjectId) -> Result<ProjectRetention, Problem> {
-    ProjectRetention::of(id, world).ok_or_else(|| Problem::not_found(format!("project {id}")))
+    bodies::project_retention(id, world).ok_or_else(|| Problem::not_found(format!("project {id}")))
 }
 
 /// Returns how long a project's finished jobs and unused uploads are kept.

@@ -1,5 +1,6 @@
 //! Projects, their quotas and their credits.
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
@@ -29,7 +30,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let committed = request.commit(&body, fact.clone()).await?;
     let id = ProjectId::from_event(committed.index);
     // Respond with the project as created, so that a retry gets the same response.
-    let project = Project::of(id, &ProjectRecord::of(&fact, committed.index), &World::default(), 0);
+    let project = bodies::project(id, &ProjectRecord::of(&fact, committed.index), &World::default(), 0);
     Ok(request.created(&committed, Some(format!("/v1/projects/{id}")), &project))
 }
 
@@ -46,7 +47,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let projects = projects.filter(|(id, _)| request.access.sees_project(*id));
             let used = world.accumulator_bytes_by_project();
             let used = |id: ProjectId| used.get(&id).copied().unwrap_or(0);
-            Ok(paging.page_of(projects.map(|(id, p)| (id.0, Project::of(id, p, world, used(id)))), world.head.events))
+            Ok(paging
+                .page_of(projects.map(|(id, p)| (id.0, bodies::project(id, p, world, used(id)))), world.head.events))
         })
         .await
 }
@@ -61,7 +63,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Problem> {
     let project = world.tenants.project(id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
-    Ok(Project::of(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
+    Ok(bodies::project(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
 }
 
 /// Changes a project's name or fair-share weight.
@@ -111,7 +113,7 @@ pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns a project's quota and the index of the event that set it.
 fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Problem> {
     let project = world.tenants.project(id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
-    Ok((project.quota_set, api::Quota::of(id, project, world)))
+    Ok((project.quota_set, bodies::quota(id, project, world)))
 }
 
 /// Replaces a project's quota. Send `If-Match` to guard against concurrent changes.

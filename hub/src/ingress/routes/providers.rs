@@ -1,5 +1,6 @@
 //! Providers, who own agents and are paid for their work.
 
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
@@ -44,7 +45,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let providers = paging.in_order(world.agents.providers()).filter(|(id, _)| paging.includes(id.0));
             let providers =
                 providers.filter(|(id, p)| request.access.sees_provider(*id) && name.is_none_or(|n| p.name == n));
-            Ok(paging.page_of(providers.map(|(id, p)| (id.0, Provider::of(id, &p.name, world))), world.head.events))
+            Ok(paging.page_of(providers.map(|(id, p)| (id.0, bodies::provider(id, &p.name, world))), world.head.events))
         })
         .await
 }
@@ -58,7 +59,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request
         .respond(|world| {
             let provider = world.agents.provider(number);
-            provider.map(|p| Provider::of(number, &p.name, world)).ok_or_else(missing)
+            provider.map(|p| bodies::provider(number, &p.name, world)).ok_or_else(missing)
         })
         .await
 }

@@ -1,5 +1,6 @@
 //! The cluster's settings for finished jobs.
 
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::View;
@@ -11,7 +12,7 @@ use forge_event::RetentionChanged;
 #[utoipa::path(get, path = "/v1/cluster/retention", operation_id = "getRetention", tag = "cluster",
     responses((status = 200, body = Retention)), security(("key" = ["cluster:admin"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    request.respond(|world| Ok(Retention::of(world))).await
+    request.respond(|world| Ok(bodies::retention(world))).await
 }
 
 /// Updates the settings for finished jobs. Changes also apply to jobs that have already finished.
@@ -22,6 +23,6 @@ pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let changed = retention::read(&body)?;
     let replayed = changed != RetentionChanged::default() && request.commit(&body, changed).await?.replayed;
-    let settings = View::present(request.hub()).respond(|world| Ok(Retention::of(world)))?;
+    let settings = View::present(request.hub()).respond(|world| Ok(bodies::retention(world)))?;
     Ok(response::mark_replayed(settings, replayed))
 }

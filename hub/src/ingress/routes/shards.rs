@@ -1,6 +1,7 @@
 //! A job's shards and their attempts.
 
 use super::attempts::Attempts;
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -44,7 +45,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let shards = paging.in_order(first..=last).filter_map(|key| {
             let of = (attempts.of(number(key)), attempts.complete);
             let shard = ShardId { job, shard: number(key) };
-            let shard = Shard::of(shard, known, world, &running, of, request.may_see_agents())?;
+            let shard = bodies::shard(shard, known, world, &running, of, request.may_see_agents())?;
             let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.name()));
             (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
         });
@@ -70,7 +71,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
         let attempts = (attempts.of(shard.shard), attempts.complete);
         let running = view.running_shards(shard.job, world);
-        Shard::of(shard, known, world, &running, attempts, request.may_see_agents()).ok_or_else(missing)
+        bodies::shard(shard, known, world, &running, attempts, request.may_see_agents()).ok_or_else(missing)
     })?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), upto)))
 }

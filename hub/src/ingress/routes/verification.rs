@@ -1,5 +1,6 @@
 //! Verification settings.
 
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::View;
@@ -25,5 +26,5 @@ pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 fn respond(view: View) -> ApiResult {
-    view.respond(|world| Ok(Settings::of(world)))
+    view.respond(|world| Ok(bodies::verification_settings(world)))
 }

@@ -23,7 +23,7 @@ struct Part {
 }
 
 impl TaskList {
-    pub(crate) fn new(plans: Vec<Tasks>, is_open: bool) -> TaskList {
+    pub fn new(plans: Vec<Tasks>, is_open: bool) -> TaskList {
         let mut list = TaskList::default();
         let mut positions = BTreeMap::new();
         for tasks in plans {

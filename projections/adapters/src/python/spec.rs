@@ -54,7 +54,7 @@ impl Spec {
         }
     }
 
-    pub(crate) fn tasks(&self, count: u64) -> Result<Tasks, SpecFault> {
+    pub fn tasks(&self, count: u64) -> Result<Tasks, SpecFault> {
         Tasks::numbered(count, "item", self.settings())
     }
 

@@ -16,6 +16,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 
@@ -24,8 +25,6 @@ pub const OPEN_JOBS_MIN: u64 = 100;
 /// Beyond [`OPEN_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
 /// number rather than their length, because the number determines the hub's own load.
 pub const REMAINING_SHARDS_MAX: u64 = 200_000;
-/// Maximum number of agents that compute each shard in `quorum` mode.
-pub const QUORUM_COPIES_MAX: u8 = 9;
 /// Maximum number of stages of a job, not counting discarded ones.
 const STAGES_MAX: usize = 1024;
 

@@ -9,7 +9,8 @@ use crate::rules::decide::Decider;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
-use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX, NAME_BYTES_MAX};
+use forge_contract::limits::is_dependency_folder;
+use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX};
 use forge_event::*;
 
 /// Maximum number of dependencies of a project's open jobs together. It also bounds the number of jobs that are
@@ -17,12 +18,6 @@ use forge_event::*;
 const PROJECT_DEPENDENCIES_MAX: u64 = 4096;
 /// An upper bound on the encoded size of a dependency without its folder.
 const DEPENDENCY_BYTES: usize = 16;
-
-/// Returns whether `path` is `.`, or a relative path that cannot leave the folder that it starts from.
-pub fn is_dependency_folder(path: &str) -> bool {
-    let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains(char::is_control);
-    path == "." || (path.len() <= NAME_BYTES_MAX && path.split('/').all(is_name))
-}
 
 /// Checks that a job of `project` can depend on `dependency`, which is at `position` in its `after`.
 ///

@@ -3,10 +3,11 @@
 //! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in memory.
 
 use super::table::{Entry, Rows, TaskTable};
+use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use forge_adapters::command::{Log, number};
 use forge_api::page::Page;
-use forge_api::task::{Cause, SCAN_TASKS_MAX, SORT_COLUMNS, Task, TaskFailure, TaskState};
+use forge_api::task::{Cause, SCAN_TASKS_MAX, SORT_COLUMNS, Task, TaskState};
 use forge_api::{Problem, fields};
 use forge_event::ShardIndex;
 use serde_json::Value;
@@ -131,7 +132,7 @@ fn shuffled(task: ShardIndex) -> u64 {
 }
 
 fn cause(entry: &Entry) -> Option<Cause> {
-    entry.row.as_ref().and_then(TaskFailure::of).map(|failure| failure.cause)
+    entry.row.as_ref().and_then(bodies::task_failure).map(|failure| failure.cause)
 }
 
 /// `None` allows any value.

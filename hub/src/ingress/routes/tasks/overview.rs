@@ -1,9 +1,9 @@
 //! The overview of a job's tasks: their counts, their failures and their columns.
 
 use super::table::{Entry, Rows};
-use forge_api::job::TaskProgress;
+use crate::bodies;
+use forge_api::Problem;
 use forge_api::task::{Cause, ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
-use forge_api::{Problem, remedy};
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
             break;
         }
         let row = row?;
-        if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &TaskFailure::of(&row) {
+        if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &bodies::task_failure(&row) {
             // The type of an exception precedes its message.
             let exception = failure.detail.split(':').next().filter(|_| *cause == Cause::Exception);
             let mut key = (*cause, *exit_code, *signal, exception.map(String::from));
@@ -43,7 +43,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 signal: *signal,
                 count: 0,
                 detail: failure.detail.clone(),
-                suggestions: remedy::of_task(&row, *cause),
+                suggestions: bodies::task_remedies(&row, *cause),
                 tasks: Vec::new(),
             });
             group.count += 1;
@@ -72,6 +72,6 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         rows.table.parameters().iter().map(|known| column(ColumnSource::Params, known.name.clone(), known.is_numeric));
     let fields =
         fields.into_iter().map(|(name, (_, is_numeric))| column(ColumnSource::Fields, name, is_numeric == Some(true)));
-    let counts = TaskProgress::of(&rows.table.job).unwrap_or_default();
+    let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
     Ok(TaskSummary { counts, failures, columns: parameters.chain(fields).collect(), complete })
 }

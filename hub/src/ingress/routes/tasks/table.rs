@@ -1,6 +1,7 @@
 //! A job's tasks as of one state: the finished ones from their rows on disk, and the others from the scheduler.
 
 use super::super::blob_request::lost;
+use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
 use crate::ingress::request::ApiRequest;
@@ -70,7 +71,7 @@ impl TaskTable {
                 job: job.clone(),
                 index: EventIndex(world.head.events),
                 is_final: job.ended.is_some(),
-                tasks: forge_adapters::tasks_of(job),
+                tasks: bodies::tasks_of(job),
 
                 agents: world.agents.clone(),
                 leases: leases.collect(),
@@ -269,7 +270,7 @@ impl<'a> Rows<'a> {
     pub fn task(self, entry: &Entry, outputs_max: usize, attempts_max: usize) -> Result<Task, Problem> {
         let tasks = self.table.tasks.as_ref().ok_or_else(|| Problem::not_found(format!("task {}", entry.task)))?;
         let values = self.values(entry.task)?;
-        let mut task = Task::of(tasks, entry.task, values.clone(), entry.row.as_ref());
+        let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
@@ -279,7 +280,7 @@ impl<'a> Rows<'a> {
             let ended: io::Result<Vec<_>> =
                 self.reader.attempts(job, entry.task, last).and_then(|ended| ended.take(attempts_max).collect());
             let known = ended.map_err(retired_problem)?.into_iter().filter(|ended| ended.recorded <= self.table.index);
-            task.earlier_attempts = known.rev().map(Into::into).collect();
+            task.earlier_attempts = known.rev().map(bodies::earlier_attempt).collect();
         }
         let state = self.state(entry);
         let phase =

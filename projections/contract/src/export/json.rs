@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 /// A JSON object under construction.
-pub(crate) struct Object(Vec<u8>);
+pub struct Object(Vec<u8>);
 
 impl Object {
     pub fn new() -> Self {
@@ -51,10 +51,11 @@ impl Object {
 }
 
 /// Adds the named fields of a struct to an [`Object`].
+#[macro_export]
 macro_rules! fields {
     ($object:expr, $value:expr, $($name:ident)*) => { $object$(.field(stringify!($name), &$value.$name))* };
 }
-pub(crate) use fields;
+pub use fields;
 
 #[cfg(test)]
 mod tests {

@@ -32,10 +32,7 @@ impl Inputs {
         shared.dedup();
         if shared.len() > Inputs::SHARED_MAX {
             let rest = shared.split_off(Inputs::SHARED_MAX);
-            shared.push((
-                crate::digest::digest_of(&rest),
-                rest.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add),
-            ));
+            shared.push((crate::digest_of(&rest), rest.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)));
         }
         Inputs { shared, own_kib }
     }
@@ -65,7 +62,7 @@ impl TaskNeeds {
 ///
 /// # Examples
 /// ```
-/// use forge_projections::adapter::Column;
+/// use forge_contract::adapter::Column;
 ///
 /// // Three rows, each of which is combined with the two rows of a later axis.
 /// let cores = Column::new(2, [1, 1, 8]);

@@ -11,8 +11,8 @@ use forge_event::*;
 /// # Examples
 /// ```
 /// use forge_event::Rate;
-/// use forge_projections::adapter::ShardCosts;
-/// use forge_projections::ledger::Price;
+/// use forge_contract::adapter::ShardCosts;
+/// use forge_contract::ledger::Price;
 ///
 /// // Ten cells of 0.25 s each, four to a shard, at 3 micro-credits per core-second.
 /// let costs = ShardCosts::even(10, 4, 250_000_000);
@@ -43,12 +43,12 @@ impl Price {
     }
 
     /// Returns the charge for metered time, in whole micro-credits.
-    pub(crate) fn of_core_ms(self, core_ms: u128) -> u128 {
+    pub fn of_core_ms(self, core_ms: u128) -> u128 {
         (core_ms * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1000)
     }
 
     /// Returns the metered time that some micro-credits buy, or `None` if it is free.
-    pub(crate) fn core_ms_for(self, amount: u128) -> Option<u128> {
+    pub fn core_ms_for(self, amount: u128) -> Option<u128> {
         amount.saturating_mul(u128::from(self.0.den) * 1000).checked_div(self.0.num.into())
     }
 

@@ -73,7 +73,7 @@ pub struct Metering {
 
 /// When a task's outcome is final.
 ///
-/// Each task fails alone and leaves a [`TaskRow`](crate::TaskRow), and its job keeps what it wrote however the job
+/// Each task fails alone and leaves a row, and its job keeps what it wrote however the job
 /// ends.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskPolicy {

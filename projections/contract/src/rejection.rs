@@ -100,7 +100,7 @@ pub enum Rejection {
 pub type Admitted = Result<(), Rejection>;
 
 impl Rejection {
-    pub(crate) fn invalid(pointer: &str, code: &str, detail: impl Into<String>) -> Rejection {
+    pub fn invalid(pointer: &str, code: &str, detail: impl Into<String>) -> Rejection {
         Rejection::Invalid(alloc::vec![FieldFault {
             pointer: pointer.into(),
             code: code.into(),
@@ -109,28 +109,28 @@ impl Rejection {
         }])
     }
 
-    pub(crate) fn out_of_range(pointer: &str, detail: impl Into<String>) -> Rejection {
+    pub fn out_of_range(pointer: &str, detail: impl Into<String>) -> Rejection {
         Rejection::invalid(pointer, "out-of-range", detail)
     }
 
-    pub(crate) fn not_found(what: impl ToString) -> Rejection {
+    pub fn not_found(what: impl ToString) -> Rejection {
         Rejection::NotFound(what.to_string())
     }
 
-    pub(crate) fn invalid_transition(action: &str, reason: impl Into<String>) -> Rejection {
+    pub fn invalid_transition(action: &str, reason: impl Into<String>) -> Rejection {
         Rejection::InvalidTransition { asked: action.into(), reason: reason.into() }
     }
 
-    pub(crate) fn internal(detail: impl Into<String>) -> Rejection {
+    pub fn internal(detail: impl Into<String>) -> Rejection {
         Rejection::Internal { detail: detail.into() }
     }
 }
 
-pub(crate) fn ensure(holds: bool, rejection: impl FnOnce() -> Rejection) -> Admitted {
+pub fn ensure(holds: bool, rejection: impl FnOnce() -> Rejection) -> Admitted {
     if holds { Ok(()) } else { Err(rejection()) }
 }
 
-pub(crate) fn check_name(pointer: &str, name: &str) -> Admitted {
+pub fn check_name(pointer: &str, name: &str) -> Admitted {
     let is_valid = (1..=limits::NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
     ensure(is_valid, || Rejection::out_of_range(pointer, "must be 1 to 255 bytes long, without control characters"))
 }

@@ -2,18 +2,13 @@
 
 use super::json::Object;
 use super::request::{canonical_request, changes, dependency, verify_mode};
-use crate::digest::digest_of;
-use crate::explain::message;
-use crate::jobs::Job;
-use crate::verification::JobChecks;
-use crate::world::{EventMetadata, World};
+use crate::{digest_of, message};
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
-use forge_event::unit::signed;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -41,34 +36,34 @@ pub struct VerificationCounts {
     pub structural: u64,
 }
 
-/// Everything besides the event's own fields that its data is derived from.
-pub(super) struct Context<'a> {
+/// The parts of an event's data that the log does not store, and that the state has to supply.
+#[derive(Default)]
+pub struct Context {
     pub index: EventIndex,
-    pub event: &'a Event,
-    pub meta: Option<&'a EventMetadata>,
-    pub by: Option<&'a RequestOrigin>,
-    pub world: &'a World,
-    /// The event's job and the tally of its spot checks, which may have retired from `world`.
-    pub job: Option<&'a Job>,
-    pub checks: JobChecks,
+    /// The digest of the idempotency key of the request that caused the event.
+    pub idempotency: Option<Digest>,
+    pub entries: Vec<LedgerPosting>,
+    /// For `credit.accrued`: what the project is charged, and what the provider is paid.
+    pub charge_and_payout: (Credits, Credits),
+    /// The transfer that reserved the credits of the event's job.
+    pub hold: Option<TransferId>,
+    /// The number of shards of the event's job.
+    pub shard_count: u64,
+    /// For `job.succeeded`: the assurance level and the error bound, unless the job has been deleted.
+    pub assurance: Option<(&'static str, String)>,
 }
 
-impl Context<'_> {
+impl Context {
     fn transfer(&self) -> String {
         TransferId::from_event(self.index).to_string()
     }
 
-    /// Returns the assurance level and the error bound of a job that has succeeded.
     fn assurance(&self) -> (&'static str, String) {
-        self.job.map_or(("none", "1".into()), |job| self.checks.assurance(job))
+        self.assurance.clone().unwrap_or_else(|| ("none", "1".into()))
     }
 
     fn entries(&self) -> Vec<LedgerPosting> {
-        let entries = self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.ledger.entries_of(self.event));
-        let entries = entries.into_iter().flatten();
-        entries
-            .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
-            .collect()
+        self.entries.clone()
     }
 }
 
@@ -86,7 +81,7 @@ macro_rules! event_data {
         }
 
         impl EventData {
-            pub(super) fn of(event: &Event, $cx: &Context<'_>) -> EventData {
+            pub fn of(event: &Event, $cx: &Context) -> EventData {
                 match event {
                     $(Event::$variant($e) => EventData::$variant { $($field: event_data!(@value $e $field $($value)?)),* },)*
                 }
@@ -189,7 +184,7 @@ event_data! { |e, cx|
         inputs: Vec<Digest>,
         after: Vec<Value> = e.after.iter().map(dependency).collect(),
         verify: BTreeMap<String, Value> = serde_json::from_str(&verify_mode(e.verify)).expect("a mode is an object"),
-        idempotency: Option<Digest> = cx.by.and_then(|by| by.idempotency),
+        idempotency: Option<Digest> = cx.idempotency,
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
         reuses: Option<String> = e.reuses.as_ref().map(|reuse| reuse.job.to_string()),
@@ -200,7 +195,7 @@ event_data! { |e, cx|
     JobCancelRequested "job.cancel_requested" { reason: Option<String> }
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {
-        hold: Option<String> = cx.job.and_then(|job| job.hold).map(|hold| hold.transfer).export(),
+        hold: Option<String> = cx.hold.export(),
         reserved: String,
     }
     StagePlanned "stage.planned" {
@@ -226,7 +221,7 @@ event_data! { |e, cx|
         assurance: String = cx.assurance().0.into(),
         error_bound: String = cx.assurance().1,
         verification: VerificationCounts = VerificationCounts {
-            spot_checked: cx.job.map_or(0, |job| job.shard_count - e.structural),
+            spot_checked: cx.shard_count.saturating_sub(e.structural),
             structural: e.structural,
         },
         evidence: Digest,
@@ -270,7 +265,7 @@ event_data! { |e, cx|
         blobs: Vec<Digest> = e.blobs.iter().map(|(digest, _)| *digest).collect(),
         tasks: Runs = Runs::unsorted(e.tasks.iter().map(|reused| reused.task).collect()),
         from: Vec<String> = e.tasks.iter().map(|reused| reused.from.to_string()).collect(),
-        changes: Vec<String> = e.changes.iter().map(crate::explain::reuse::line).collect(),
+        changes: Vec<String> = e.changes.iter().map(message::of_changed_tasks).collect(),
     }
     TasksCancelled "tasks.cancelled" { tasks: Runs }
     AttemptsObserved "attempts.observed" { epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect() }
@@ -324,8 +319,8 @@ event_data! { |e, cx|
     CreditAccrued "credit.accrued" {
         transfer: String = cx.transfer(), job: String, provider: String, purpose: Purpose, results: Vec<PaidShards>,
         count: u64, rate: Rate,
-        charge: String = cx.world.ledger.charge_of(e).unwrap_or_default().0.to_string(),
-        payout: String = cx.world.ledger.charge_of(e).unwrap_or_default().1.to_string(),
+        charge: String = cx.charge_and_payout.0.to_string(),
+        payout: String = cx.charge_and_payout.1.to_string(),
         prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditVoided "credit.voided" {

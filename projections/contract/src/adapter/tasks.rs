@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, JobId, ShardIndex};
 
-/// A kind whose results are kept as a table, with a [`TaskRow`](crate::TaskRow) for each task.
+/// A kind whose results are kept as a table, with a row for each task.
 pub trait TaskAdapter: Adapter {
     /// Returns whether a job can read the output files of its dependencies.
     fn accepts_files(&self) -> bool {

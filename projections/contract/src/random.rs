@@ -10,7 +10,7 @@ pub fn split_mix(seed: u64, index: u64) -> u64 {
 }
 
 /// The stream of a seed.
-pub(crate) struct Random(pub u64);
+pub struct Random(pub u64);
 
 impl Random {
     /// Returns a number in `0..end`, or 0 if `end` is 0.

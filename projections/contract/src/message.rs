@@ -1,13 +1,16 @@
-//! The message of each failure. The rules cannot import this module, so rewording one changes no decision or digest.
+//! The message of each failure. The rules must not import this module, so rewording one changes no decision or digest.
 //!
 //! A message says what happened. What to do about it is in `forge_api::remedy`.
 
+use crate::units::size;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::*;
 
+/// Maximum number of tasks that a line names.
+const NAMED_MAX: usize = 4;
 const CRASHED: &str = "crashed its agent, and did so again when it was retried alone";
 
 /// Says why a job has no result. For a cancelled job, this is the client's note, which may be empty.
@@ -55,7 +58,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
             format!("{count} shards are being retried, which exceeds the limit of {limit}")
         }
         Failure::TaskTooLarge(task, needs) => {
-            format!("task {task} needs {}, which no agent has", super::describe(*needs))
+            format!("task {task} needs {}, which no agent has", describe(*needs))
         }
         Failure::Tasks { total: 1, .. } => "the task failed".into(),
         Failure::Tasks { failed, unfinished: 0, total } => format!("{failed} of {total} tasks failed"),
@@ -134,4 +137,48 @@ pub fn of_task(abandonment: &Abandonment) -> String {
 fn quote(prefix: &str, diagnostic: &Diagnostic) -> String {
     let lines: Vec<&str> = diagnostic.text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     if lines.is_empty() { String::new() } else { format!("{prefix}{}", lines.join("; ")) }
+}
+
+/// Lists the non-zero amounts, as in "2 cores, 4 GiB of memory and 1 GPU".
+pub fn describe(Resources { cores, memory_bytes, gpus, scratch_bytes }: Resources) -> String {
+    let counted = |count, noun| alloc::format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let mut parts = alloc::vec![counted(cores, "core")];
+    parts.extend((memory_bytes > 0).then(|| size(memory_bytes) + " of memory"));
+    parts.extend((gpus > 0).then(|| counted(gpus, "GPU")));
+    parts.extend((scratch_bytes > 0).then(|| size(scratch_bytes) + " of scratch space"));
+    match parts.split_last() {
+        Some((last, others @ [_, ..])) => alloc::format!("{} and {last}", others.join(", ")),
+        _ => parts.concat(),
+    }
+}
+
+/// Formats a change as ``tasks 2, 5: the input `ref.fa` has changed``.
+pub fn of_changed_tasks(changed: &ChangedTasks) -> String {
+    let named = Vec::from_iter(changed.tasks.iter().take(NAMED_MAX).map(|task| format!("{task}")));
+    let more = match changed.count.saturating_sub(named.len() as u32) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    format!("{} {}{more}: {}", if changed.count == 1 { "task" } else { "tasks" }, named.join(", "), of_change(changed))
+}
+
+/// Says why some tasks could not be reused.
+pub fn of_change(changed: &ChangedTasks) -> String {
+    String::from(match changed.change {
+        TaskChange::New => "no earlier task has these parameters",
+        TaskChange::NotSucceeded => "the earlier task did not succeed",
+        TaskChange::Command => "the command has changed",
+        TaskChange::Software => "the image, the conda packages or the required software have changed",
+        TaskChange::Variables => "an environment variable has changed",
+        TaskChange::Input if let Some(path) = &changed.path => return format!("the input `{path}` has changed"),
+        TaskChange::Input => "an input has changed",
+        TaskChange::Outputs => "the declared outputs have changed",
+        TaskChange::Resources => "the cores, GPUs, secrets, volumes or network access have changed",
+        TaskChange::Seed => "the seed has changed",
+        TaskChange::Number => "the task number has changed, and the program mentions FORGE_TASK or FORGE_SEED",
+        TaskChange::Unknown => {
+            "the earlier job's variables are private to another API key, or it retried a job that has been deleted"
+        }
+        TaskChange::Scattered => "the reused tasks already form too many separate ranges",
+    })
 }

@@ -1,0 +1,42 @@
+//! The cluster's settings and payouts.
+
+use forge_api::ledger::{Payout, PayoutState};
+use forge_api::retention::{Retention, show_period};
+use forge_api::text;
+use forge_api::verification::{Setting, Settings};
+use forge_event::{TransferId, VerificationSetting};
+use forge_projections::World;
+use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
+
+pub fn retention(world: &World) -> Retention {
+    let period = world.tenants.cluster_retention().map(show_period);
+    Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
+}
+
+pub fn verification_settings(world: &World) -> Settings {
+    let shown = |setting: VerificationSetting| Setting {
+        name: setting.name().into(),
+        value: world.verification.setting(setting),
+        default: setting.default_value(),
+        meaning: setting.meaning().into(),
+    };
+    Settings { data: VerificationSetting::ALL.map(shown).into() }
+}
+
+pub fn payout(id: TransferId, payout: &PayoutRecord) -> Payout {
+    let (state, reference, reason) = match &payout.settled {
+        None => (PayoutState::Pending, None, None),
+        Some((_, Settlement::Paid { reference })) => (PayoutState::Paid, Some(reference.clone()), None),
+        Some((_, Settlement::Returned { reason })) => (PayoutState::Returned, None, Some(reason.clone())),
+    };
+    Payout {
+        id: id.to_string(),
+        provider: payout.provider.to_string(),
+        amount: payout.amount.to_string(),
+        state,
+        requested_at: payout.requested_at.to_string(),
+        settled_at: payout.settled.as_ref().map(|(at, _)| at.to_string()),
+        reference,
+        reason,
+    }
+}

@@ -1,0 +1,19 @@
+//! Builds the response bodies of `forge-api` from the state. Nothing here performs I/O.
+
+mod agent;
+mod cluster;
+mod diff;
+mod explanation;
+mod job;
+mod project;
+mod shard;
+mod task;
+
+pub use agent::{agent, enrolment, provider};
+pub use cluster::{payout, retention, verification_settings};
+pub use diff::{Subject, log_position};
+pub use explanation::explanation;
+pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, with_details};
+pub use project::{blob, key, project, project_retention, quota};
+pub use shard::shard;
+pub use task::{earlier_attempt, task, task_failure, task_remedies, tasks_of};

@@ -1,0 +1,123 @@
+//! Projects and what they own: quotas, keys, blobs and retention periods.
+
+use forge_api::blob::{Blob, JOBS_MAX};
+use forge_api::file::OCTET_STREAM;
+use forge_api::project::{Key, KeyState, Limits, Project, Quota, Used, VMem};
+use forge_api::requests::QuotaRequest;
+use forge_api::retention::{ProjectRetention, show_period};
+use forge_api::text;
+use forge_event::{Digest, KeyId, ProjectId, Timestamp};
+use forge_projections::World;
+use forge_projections::ledger::Account;
+use forge_projections::tenants::{Key as KeyRecord, Project as ProjectRecord};
+
+/// `used_bytes` comes from [`World::accumulator_bytes_by_project`].
+pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
+    let providers = || world.scheduler.workers().allowed_providers(id);
+    Project {
+        id: id.to_string(),
+        name: project.name.clone(),
+        quota: project.quota.credits.map(|q| q.to_string()),
+        quota_overrides: quota_body(&project.quota),
+        weight: project.weight,
+        available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
+        escrow: world.ledger.escrow(id).to_string(),
+        allowed_providers: providers().map(|id| id.to_string()).collect(),
+        allowed_provider_names: providers().filter_map(|id| Some(world.agents.provider(id)?.name.clone())).collect(),
+        vmem: VMem {
+            used_bytes,
+            charged_bytes: world.jobs.load(id).accumulator_bytes,
+            budget_bytes: project.accumulator_bytes_max(),
+        },
+    }
+}
+
+pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
+    let set = &project.quota;
+    let load = world.jobs.load(id);
+    let quota = quota_body(set);
+    let credits = set.credits.map(|credits| credits.to_string());
+    Quota {
+        project: id.to_string(),
+        limits: Limits {
+            credits,
+            shards: set.shards,
+            blob_bytes: project.blob_bytes_max(),
+            blob_count: project.blob_count_max(),
+            vmem_bytes: project.accumulator_bytes_max(),
+            uploads: project.uploads_max(),
+            credits_per_day: quota.credits_per_day.clone(),
+            submissions_per_minute: set.submissions_per_minute,
+        },
+        used: Used {
+            credits: world.ledger.escrow(id).to_string(),
+            shards: load.started_count,
+            blob_bytes: world.tenants.blobs().usage(id).bytes,
+            blob_count: world.tenants.blobs().usage(id).count,
+            vmem_bytes: load.accumulator_bytes,
+            credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
+            submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
+        },
+        quota,
+    }
+}
+
+fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
+    QuotaRequest {
+        credits: set.credits.map(|credits| credits.to_string()),
+        shards: set.shards,
+        blob_bytes: set.blob_bytes,
+        blob_count: set.blob_count,
+        vmem_bytes: set.vmem_bytes,
+        uploads: set.uploads,
+        credits_per_day: set.credits_per_day.map(|credits| credits.to_string()),
+        submissions_per_minute: set.submissions_per_minute,
+    }
+}
+
+pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
+    let state = match () {
+        () if key.revoked.is_some() => KeyState::Revoked,
+        () if !key.is_live(at) => KeyState::Expired,
+        () => KeyState::Active,
+    };
+    Key {
+        id: id.to_string(),
+        label: key.label.clone(),
+        scopes: key.scopes.clone(),
+        project: key.project.map(|p| p.to_string()),
+        provider: key.provider.map(|p| p.to_string()),
+        project_name: key.project.and_then(|id| Some(world.tenants.project(id)?.name.clone())),
+        provider_name: key.provider.and_then(|id| Some(world.agents.provider(id)?.name.clone())),
+        expires_at: key.expires_at.map(|t| t.to_string()),
+        state,
+    }
+}
+
+/// Returns `None` if the project's clients cannot see such a blob.
+pub fn blob(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> {
+    let blobs = world.tenants.blobs();
+    let blob = blobs.visible(project, digest)?;
+    let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
+    let expiry = world.expiry_of_blob(project, blob).filter(|_| jobs.is_empty());
+    Some(Blob {
+        digest: digest.to_string(),
+        bytes: blob.bytes,
+        name: blob.name.as_deref().map(String::from),
+        media_type: blob.media_type.as_deref().unwrap_or(OCTET_STREAM).into(),
+        uploaded: blob.is_uploaded,
+        jobs,
+        last_used_at: blob.used_at.to_string(),
+        expires_at: expiry.map(|expiry| expiry.to_string()),
+    })
+}
+
+/// Returns `None` if there is no such project.
+pub fn project_retention(id: ProjectId, world: &World) -> Option<ProjectRetention> {
+    Some(ProjectRetention {
+        project: id.to_string(),
+        period: world.tenants.project(id)?.retention.map(show_period),
+        cluster_period: world.tenants.cluster_retention().map(show_period),
+        effective_period: world.retention_of(id).map(show_period),
+    })
+}

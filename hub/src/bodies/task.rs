@@ -1,0 +1,110 @@
+//! The tasks of `command` and `python` jobs.
+
+use forge_adapters::command::{self, Log, TaskList, TaskResult, TaskValue, Tasks};
+use forge_adapters::python;
+use forge_api::remedy::{self, Suggestion};
+use forge_api::task::{Cause, Task, TaskFailure, one_line};
+use forge_api::task_attempt::EarlierAttempt;
+use forge_event::{Abandonment, RequeueReason};
+use forge_projections::explain::message;
+use forge_projections::jobs::Job;
+use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
+use serde_json::Value;
+
+/// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
+/// and `attempt`, which depend on the scheduler until then.
+pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
+    let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
+    if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(task_failure)) {
+        task.suggestions = task_remedies(row, cause);
+        task.cause = Some(cause);
+        task.signal = signal;
+        task.detail = Some(detail);
+    }
+    if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
+        && let Some(result) = TaskResult::decode(bytes)
+    {
+        let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
+
+        let mean = |total: u64| total / row.map_or(1, |row| row.batch.count());
+        task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
+        task.exit_code = result.exit_code();
+        task.fields = result.parsed_fields();
+        task.duration_ms = Some(mean(result.duration_ms));
+        task.cpu_ms = Some(mean(result.cpu_ms));
+        task.peak_memory_bytes = result.sampled_memory_bytes();
+        task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
+        task.stdout_bytes = written(result.stdout);
+        task.stderr_bytes = written(result.stderr);
+        task.output_count = result.outputs.count() as u32;
+    }
+    let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
+    Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
+}
+
+/// Returns `None` unless the task has failed.
+pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
+    match &row.outcome {
+        _ if row.has_succeeded => None,
+        RowOutcome::Cancelled => None,
+        RowOutcome::Abandoned(why @ Abandonment::Reported(_)) => {
+            Some(TaskFailure::new(Cause::NotStarted, &message::of_task(why)))
+        }
+        RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
+        RowOutcome::Result(bytes) => TaskFailure::of_result(bytes),
+    }
+}
+
+/// Returns what to do about a task that has failed with this cause.
+pub fn task_remedies(row: &TaskRow, cause: Cause) -> Vec<Suggestion> {
+    match &row.outcome {
+        RowOutcome::Abandoned(why) if !remedy::of_code(why.code()).is_empty() => remedy::of_code(why.code()),
+        _ => remedy::of_code(cause.name()),
+    }
+}
+
+/// Returns the tasks of a job, or `None` if it has not been planned or its kind has none.
+pub fn tasks_of(job: &Job) -> Option<TaskList> {
+    let plans = match job.submitted.kind.as_str() {
+        _ if job.stages.is_empty() => return None,
+        command::KIND => job
+            .stages
+            .iter()
+            .map(|stage| Tasks::of(stage.spec(&job.submitted), &stage.plan_body))
+            .collect::<Option<_>>()?,
+        python::KIND => {
+            let spec: python::Spec = serde_json::from_slice(&job.submitted.spec).ok()?;
+            vec![spec.tasks(job.shard_count).ok()?]
+        }
+        _ => return None,
+    };
+    Some(TaskList::new(plans, job.submitted.is_open))
+}
+
+pub fn earlier_attempt(ended: EndedAttempt) -> EarlierAttempt {
+    use RequeueReason::*;
+    let result = ended.result.as_deref().and_then(TaskResult::decode);
+    let detail = match ended.reason {
+        _ if let Some(reported) = &ended.reported => one_line(&reported.text),
+        TaskFailed | OutOfMemory if let Some(failure) = ended.result.as_deref().and_then(TaskFailure::of_result) => {
+            failure.detail
+        }
+        Preempted => "stopped because its agent was shutting down".into(),
+        Checkpointed => "saved a checkpoint".into(),
+        Moved => "moved to an agent that could start it sooner".into(),
+        Unfunded => "stopped for lack of credits".into(),
+        Revoked => "its agent left, or was no longer allowed to run it".into(),
+        Expired => "its lease expired".into(),
+        Crashed => "its agent crashed".into(),
+        other => other.name().replace('-', " "),
+    };
+    EarlierAttempt {
+        attempt: ended.lease.attempt,
+        agent: ended.agent.to_string(),
+        ended_at: ended.ended_at.to_string(),
+        reason: ended.reason,
+        detail,
+        duration_ms: result.as_ref().map(|result| result.duration_ms),
+        has_logs: result.is_some_and(|result| result.stdout.or(result.stderr).is_some()),
+    }
+}

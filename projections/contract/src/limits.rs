@@ -1,0 +1,18 @@
+//! Limits that both the rules and the validation of requests enforce.
+
+use forge_event::limits::NAME_BYTES_MAX;
+
+/// The shortest and the longest retention period.
+pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
+
+/// Maximum number of agents that compute each shard in `quorum` mode.
+pub const QUORUM_COPIES_MAX: u8 = 9;
+
+/// Default quota for a project's concurrent uploads to one node.
+pub const UPLOADS_MAX: u32 = 64;
+
+/// Returns whether `path` is `.`, or a relative path that cannot leave the folder that it starts from.
+pub fn is_dependency_folder(path: &str) -> bool {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains(char::is_control);
+    path == "." || (path.len() <= NAME_BYTES_MAX && path.split('/').all(is_name))
+}

@@ -1,0 +1,149 @@
+//! The states that users see, and the reasons for them. Every name here is part of the REST API.
+
+use alloc::string::String;
+use forge_event::named;
+
+named! {
+    /// A job's state.
+    #[derive(Default)]
+    pub enum JobState {
+        #[default]
+        Planning = "planning",
+        Queued = "queued",
+        Running = "running",
+        Reducing = "reducing",
+        Succeeded = "succeeded",
+        Failed = "failed",
+        Cancelled = "cancelled",
+        /// All results are in, and the job is waiting for spot checks.
+        Verifying = "verifying",
+        /// The client paused the job. This state is only reported, and never stored.
+        Paused = "paused",
+    }
+}
+
+impl JobState {
+    pub fn is_final(self) -> bool {
+        matches!(self, JobState::Succeeded | JobState::Failed | JobState::Cancelled)
+    }
+
+    /// Returns the words that follow a job's ID in a sentence about this state, such as "was cancelled".
+    pub fn outcome(self) -> String {
+        match self {
+            JobState::Succeeded | JobState::Failed => self.name().into(),
+            JobState::Cancelled => "was cancelled".into(),
+            _ => alloc::format!("is {}", self.name()),
+        }
+    }
+}
+
+named! {
+    /// An agent's state, as the API reports it.
+    pub enum AgentState {
+        Ready = "ready",
+        Busy = "busy",
+        Draining = "draining",
+        Offline = "offline",
+    }
+}
+
+named! {
+    /// Whether an enrolment token can be used, and if not, why.
+    pub enum EnrolmentState {
+        Active = "active",
+        Spent = "spent",
+        Expired = "expired",
+        Revoked = "revoked",
+    }
+}
+
+named! {
+    /// Why a job, shard or agent is in its current state. The names are part of the REST API.
+    pub enum Reason {
+        /// The job's next stage has not been split into shards yet.
+        Planning = "planning",
+        /// Some of the jobs that this one runs after have not finished yet.
+        WaitingForDependencies = "waiting-for-dependencies",
+        /// The project cannot currently pay for the job.
+        WaitingForCredits = "waiting-for-credits",
+        /// The shard is backing off after a failed attempt.
+        BackingOff = "backing-off",
+        /// The only eligible agents have already failed this shard, so it briefly waits for another one.
+        AvoidingAgents = "avoiding-agents",
+        /// No agent has enrolled yet.
+        NoAgents = "no-agents",
+        /// No connected agent meets the requirements.
+        NoMatchingAgent = "no-matching-agent",
+        /// Every agent that meets the requirements is offline.
+        AllAgentsLost = "all-agents-lost",
+        /// All agents that meet the requirements are draining.
+        AllAgentsDraining = "all-agents-draining",
+        /// All agents that meet the requirements are busy.
+        NoFreeSlot = "no-free-slot",
+        /// The project has reached its quota of running shards.
+        ProjectLimit = "project-limit",
+        /// The job is running as many tasks or shards as its `max_concurrency` allows.
+        ConcurrencyLimit = "concurrency-limit",
+        /// The job is open, and all of its tasks so far have finished.
+        AwaitingTasks = "awaiting-tasks",
+        /// Other projects are ahead in the queue.
+        BehindOtherProjects = "behind-other-projects",
+        /// Other jobs of the same project are ahead in the queue.
+        BehindOtherJobs = "behind-other-jobs",
+        /// The job is paused.
+        Paused = "paused",
+        /// The next event batch will assign the shard.
+        NextInLine = "next-in-line",
+        /// An agent holds the shard's lease.
+        Leased = "leased",
+        /// The result has been accepted, but its agent has not signed it yet.
+        AwaitingSignature = "awaiting-signature",
+        /// The shard's result is signed and aggregated.
+        Done = "done",
+        /// All results are in, and spot checks are still running.
+        Verifying = "verifying",
+        /// All results are aggregated, and the result document is being built.
+        Reducing = "reducing",
+        /// The job has succeeded, failed or been cancelled.
+        JobFinished = "job-finished",
+        /// The agent was removed from the cluster.
+        Removed = "removed",
+        /// The agent is quarantined and has reached its lease limit.
+        Quarantined = "quarantined",
+        /// The agent is on probation and has reached its lease limit.
+        Probation = "probation",
+        /// The agent has never connected.
+        NeverJoined = "never-joined",
+        /// The agent is disconnected.
+        Offline = "offline",
+        /// The agent is draining.
+        Draining = "draining",
+        /// The agent's lease window is full.
+        WindowFull = "window-full",
+        /// The pending shards need cores, memory, GPUs or scratch space that running shards have reserved.
+        ResourcesReserved = "resources-reserved",
+        /// No job has pending shards.
+        NothingPending = "nothing-pending",
+        /// The agent does not meet the requirements of any pending shard.
+        NoMatchingWork = "no-matching-work",
+    }
+}
+
+named! {
+    /// Whether an agent could run a shard.
+    pub enum Verdict {
+        /// Eligible, with a free slot.
+        Free = "free",
+        /// Eligible, but without a free slot.
+        Busy = "busy",
+        /// Does not meet a requirement.
+        Excluded = "excluded",
+        Draining = "draining",
+        Offline = "offline",
+        Removed = "removed",
+        /// Has already failed this shard.
+        Avoided = "avoided",
+        /// Holds the shard's lease.
+        Assigned = "assigned",
+    }
+}
