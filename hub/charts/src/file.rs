@@ -44,7 +44,7 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
         @if panels.iter().any(|panel| panel.bounds.is_some()) { defs { (PreEscaped(COASTLINES)) } }
         @for (index, panel) in panels.iter().enumerate() {
             @let x = (index % 2) as f64 * width;
-            let y = (index / 2) as f64 * height;
+            @let y = (index / 2) as f64 * height;
             g transform={ "translate(" (px(x)) " " (px(y)) ")" } { (draw(panel)) }
         }
     };
