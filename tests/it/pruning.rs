@@ -80,8 +80,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         assert_eq!(client.get(&format!("/v1/state/digest?at={last}")).await.is(200).json(), state, "{node}");
         for path in ["/v1/events", "/v1/log"] {
             let first = client.get(path).await.is(200).json()["data"][0].clone();
-            let next = (last + 1).to_string();
-            assert!(first["index"] == last + 1 || first["id"] == next, "{node}{path}: {first}");
+            assert_eq!(first["index"], last + 1, "{node}{path}: {first}");
         }
         let now = client.get("/v1/ledger/statements").await.is(200).json();
         assert_eq!((&now["opening"], &now["closing"]), (&statement["closing"], &statement["closing"]), "{now}");

@@ -1,68 +1,46 @@
-//! Events, as CloudEvents and as log entries.
+//! The envelope of events.
 
+use forge_contract::export::Exported;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
 pub use forge_contract::export::{EventData, LedgerPosting};
 
-/// An event in the CloudEvents 1.0 JSON format. `id` is its log index.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct CloudEvent {
-    pub specversion: String,
-    #[schema(example = "18442")]
-    pub id: String,
-    #[schema(example = "/clusters/4b1d…")]
-    pub source: String,
-    #[schema(example = "hub.forge.shard.assigned.v1")]
-    pub r#type: String,
-    #[schema(example = "j1842")]
-    pub subject: Option<String>,
-    pub time: String,
-    pub datacontenttype: String,
-    /// `api_key` if an API request caused the event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub authtype: Option<String>,
-    /// ID of the API key that made the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "k9")]
-    pub authid: Option<String>,
-    /// The fields depend on `type`.
-    #[schema(value_type = Object)]
-    pub data: Value,
-}
-
-impl CloudEvent {
-    /// The event type without its prefix and version, such as `job.submitted`.
-    pub fn name(&self) -> &str {
-        self.r#type.trim_start_matches("hub.forge.").trim_end_matches(".v1")
-    }
-
-    /// Parses `data`. Returns `None` if it does not match the event type.
-    pub fn payload(&self) -> Option<EventData> {
-        EventData::from_json(self.name(), &self.data)
-    }
-}
-
-/// An event as recorded in the log, with its provenance. Also one line of an NDJSON export.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+/// An event, as it appears in lists, streams and NDJSON exports.
+///
+/// The fields after `data` are for auditors, and only `/v1/log` and its exports have them.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct LogEntry {
     pub index: u64,
-    /// Number of the event batch, starting at 1.
-    pub batch: u64,
     pub at: String,
-    pub rules_version: u32,
     #[schema(example = "shard.assigned")]
     pub r#type: String,
-    /// True for a decision, which the hub derives from facts.
-    pub derived: bool,
+    /// ID of the object that the event creates or concerns.
+    #[schema(example = "j1842")]
     pub subject: Option<String>,
-    pub project: Option<String>,
     /// ID of the API key whose request caused the event.
     pub key: Option<String>,
+    /// The fields depend on `type`. They describe the hub's internals, and may change between releases.
+    #[schema(value_type = Object)]
+    pub data: Value,
+    /// Number of the event batch, starting at 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub batch: Option<u64>,
+    /// Version of the rules that decided the batch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rules_version: Option<u32>,
+    /// True for a decision, which the hub derives from facts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub derived: Option<bool>,
+    /// ID of the project that the event belongs to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// Sequence number among the project's events.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub seq: Option<u64>,
     /// Index of the event that caused this decision.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<u64>,
     /// Inclusive index ranges of all causes, if there is more than one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -76,16 +54,46 @@ pub struct LogEntry {
     /// Head of the hash chain; only on the last event of a batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head: Option<String>,
-    /// The fields depend on `type`.
-    #[schema(value_type = Object)]
-    pub data: Value,
     /// Head of the hash chain after the event's batch. Absent in exports.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
     /// Head of the hash chain before the event's batch. Absent in exports.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_hash: Option<String>,
 }
 
 impl LogEntry {
+    /// Returns an event without the fields for auditors. Gaps in `seq`, for example, would reveal hidden spot checks.
+    pub fn for_client(event: &Exported) -> LogEntry {
+        LogEntry {
+            index: event.place.index.0,
+            at: event.place.at.to_string(),
+            r#type: event.name.into(),
+            subject: event.subject.clone(),
+            key: event.key.map(|key| key.to_string()),
+            data: event.data.to_json(),
+            ..LogEntry::default()
+        }
+    }
+
+    /// Returns an event with all the fields of an export.
+    pub fn for_auditor(event: &Exported) -> LogEntry {
+        let causes = event.causes.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| [run[0].0, run[run.len() - 1].0]);
+        LogEntry {
+            batch: Some(event.place.batch),
+            rules_version: Some(event.place.rules_version.0),
+            derived: Some(event.derived),
+            project: event.project.map(|project| project.to_string()),
+            seq: event.seq,
+            cause: event.cause.map(|cause| cause.0),
+            causes: causes.collect(),
+            idempotency: event.by.and_then(|by| by.idempotency).map(|digest| digest.to_string()),
+            request: event.by.and_then(|by| by.request).map(|digest| digest.to_string()),
+            head: event.head.map(|digest| digest.to_string()),
+            ..LogEntry::for_client(event)
+        }
+    }
+
     /// Parses `data`. Returns `None` if it does not match the event type.
     pub fn payload(&self) -> Option<EventData> {
         EventData::from_json(&self.r#type, &self.data)

@@ -1,13 +1,13 @@
 //! Events as sentences, for the dashboard and `forge log tail`.
 
-use crate::event::{CloudEvent, EventData};
+use crate::event::{EventData, LogEntry};
 use crate::readable::{capitalize, counted, credits, grouped, value};
 use forge_event::{AbandonReason, Role, Runs, ShardReportedFailed as Failed, TrustReason};
 use serde_json::Value;
 
 /// Describes an event in one line. If its type says it all, the description is the type: `Key revoked`.
-pub fn describe(event: &CloudEvent) -> String {
-    event.payload().and_then(details).unwrap_or_else(|| capitalize(&event.name().replace(['.', '_'], " ")))
+pub fn describe(event: &LogEntry) -> String {
+    event.payload().and_then(details).unwrap_or_else(|| capitalize(&event.r#type.replace(['.', '_'], " ")))
 }
 
 fn details(data: EventData) -> Option<String> {
@@ -203,9 +203,7 @@ mod tests {
     use serde_json::json;
 
     fn described(name: &str, data: Value) -> String {
-        let event = json!({"specversion": "1.0", "id": "7", "source": "", "type": format!("hub.forge.{name}.v1"),
-            "time": "", "datacontenttype": "application/json", "data": data});
-        describe(&serde_json::from_value(event).expect("valid event"))
+        describe(&LogEntry { r#type: name.into(), data, ..LogEntry::default() })
     }
 
     #[test]

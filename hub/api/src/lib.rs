@@ -6,11 +6,10 @@
 //! # Examples
 //! A client deserializes responses into these types and matches on enums rather than on strings:
 //! ```
-//! use forge_api::event::{CloudEvent, EventData};
+//! use forge_api::event::{LogEntry, EventData};
 //!
-//! let event: CloudEvent = serde_json::from_str(
-//!     r#"{"specversion": "1.0", "id": "1907", "source": "/clusters/4b1d", "type": "hub.forge.job.cancelled.v1",
-//!         "subject": "j1842", "time": "2026-11-23T10:14:03.221Z", "datacontenttype": "application/json",
+//! let event: LogEntry = serde_json::from_str(
+//!     r#"{"index": 1907, "at": "2026-11-23T10:14:03.221Z", "type": "job.cancelled", "subject": "j1842",
 //!         "data": {"reason": "wrong seed"}}"#,
 //! )?;
 //! assert_eq!(event.payload(), Some(EventData::JobCancelled { reason: Some("wrong seed".into()) }));

@@ -10,7 +10,7 @@ use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::{Faults, did_you_mean, excerpt};
 use forge_adapters::fields::{Field, Type, list, optional};
 use forge_contract::adapter::{Adapter, CheckedSpec, whole_number};
-use forge_contract::export::{canonical_request, verify_mode};
+use forge_contract::export::{VerifyMode, canonical_request};
 use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_contract::{Adapters, FieldFault};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
@@ -274,8 +274,8 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     if !fact.after.is_empty() {
         request.insert("after".into(), json!(fact.after.iter().map(DependencyRequest::from).collect::<Vec<_>>()));
     }
-    if fact.verify.is_some() {
-        request.insert("verify".into(), parse(&verify_mode(fact.verify)));
+    if let Some(verify) = fact.verify {
+        request.insert("verify".into(), json!(VerifyMode::from(verify)));
     }
     request
 }

@@ -6,7 +6,7 @@ use crate::config::Notice;
 use crate::error::{Error, Result};
 use crate::transfer::ByteStream;
 use bytes::Bytes;
-use forge_api::event::CloudEvent;
+use forge_api::event::LogEntry;
 use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -81,7 +81,7 @@ fn frame(block: &[u8]) -> Option<Frame> {
 
 impl Client {
     /// Passes each event at `path` to `handle` until the hub ends the stream. Resumes if the connection drops.
-    pub async fn follow(&self, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> Result<()> {
+    pub async fn follow(&self, path: &str, handle: &mut dyn FnMut(&Body<LogEntry>)) -> Result<()> {
         let mut last: Option<String> = None;
         loop {
             let mut headers = vec![("accept", "text/event-stream")];

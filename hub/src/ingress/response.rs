@@ -116,6 +116,11 @@ pub fn json(status: StatusCode, body: &impl Serialize) -> Response {
     with_type(status, "application/json", bytes)
 }
 
+/// Serializes one line of an NDJSON body, including the newline.
+pub fn json_line(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("a body serializes to JSON") + "\n"
+}
+
 /// Builds a response with the given content type.
 pub fn with_type(status: StatusCode, content_type: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());

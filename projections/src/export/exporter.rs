@@ -1,13 +1,24 @@
 //! Collects the lines of an export while a [`World`] folds the log.
 
-use super::json::Object;
 use super::{EventPlace, Exported, render};
 use crate::adapter::Adapters;
 use crate::rules::{Incompatible, RecordedBatch};
 use crate::world::World;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
+use serde::Serialize;
+
+/// The final line of an export, without which it is truncated.
+#[derive(Serialize, Debug)]
+pub struct Trailer {
+    end: bool,
+    first: EventIndex,
+    /// The last event, or `first` − 1 if the export is empty.
+    last: EventIndex,
+    /// The number of batches with at least one exported event.
+    batches: u64,
+    head: Digest,
+}
 
 /// Collects the exported form of a range of events.
 #[derive(Debug)]
@@ -60,29 +71,9 @@ impl Exporter {
         core::mem::take(&mut self.ready)
     }
 
-    /// Like [`Exporter::take`], but formatted as NDJSON.
-    pub fn lines(&mut self) -> String {
-        let mut text = String::new();
-        for event in self.take() {
-            text.push_str(&event.line());
-            text.push('\n');
-        }
-        text
-    }
-
-    /// Returns the final line of the export, including the newline.
-    ///
-    /// `batches` counts the batches with at least one exported event. An empty export has `last` = `first` − 1.
-    pub fn trailer(&self) -> String {
+    /// Returns the final line of the export.
+    pub fn trailer(&self) -> Trailer {
         let (first, last) = self.seen.unwrap_or((self.first, EventIndex(self.first.0.saturating_sub(1))));
-        let mut line = Object::new()
-            .field("end", true)
-            .field("first", first)
-            .field("last", last)
-            .field("batches", self.batches)
-            .field("head", self.head)
-            .end();
-        line.push('\n');
-        line
+        Trailer { end: true, first, last, batches: self.batches, head: self.head }
     }
 }

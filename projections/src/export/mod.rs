@@ -1,97 +1,20 @@
-//! Renders events as JSON, for NDJSON exports and CloudEvents. [`EventData`] lists the fields of each event.
+//! Converts events to their public form. [`EventData`] lists the fields of each event.
 //!
 //! An exported event includes derived fields that the log does not store: causes, per-project sequence numbers and
 //! ledger entries. They are computed when the event is applied, so events are rendered while a [`World`] folds.
 
 mod exporter;
 
-pub use exporter::Exporter;
-pub use forge_contract::export::{EventData, json};
+pub use exporter::{Exporter, Trailer};
+pub use forge_contract::export::{EventData, EventPlace, Exported};
 
 use crate::jobs::Job;
 use crate::verification::JobChecks;
 use crate::world::{EventMetadata, RetiredJob, World, job_of};
 use alloc::string::{String, ToString};
-use alloc::vec::Vec;
 use forge_contract::export::{Context, LedgerPosting};
 use forge_event::unit::signed;
 use forge_event::*;
-use json::{Object, fields};
-
-/// Position and time of an event.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct EventPlace {
-    pub index: EventIndex,
-    /// Batch number, starting at 1.
-    pub batch: u64,
-    pub at: Timestamp,
-    pub rules_version: RulesVersion,
-}
-
-impl EventPlace {
-    pub fn of(index: EventIndex, batch: &EventBatch) -> EventPlace {
-        EventPlace { index, batch: batch.expected.batches + 1, at: batch.at, rules_version: batch.rules_version }
-    }
-}
-
-/// An event in its exported form.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Exported {
-    pub place: EventPlace,
-    pub name: &'static str,
-    pub derived: bool,
-    pub subject: Option<String>,
-    pub project: Option<ProjectId>,
-    pub key: Option<KeyId>,
-    /// Sequence number within the project; `None` without a project or without [`EventMetadata`].
-    pub seq: Option<u64>,
-    pub cause: Option<EventIndex>,
-    /// All causes in ascending order, if there is more than one.
-    pub causes: Vec<EventIndex>,
-    /// The request that caused a fact.
-    pub by: Option<RequestOrigin>,
-    /// Digest of the log head after the batch; set only on the batch's last event.
-    pub head: Option<Digest>,
-    pub data: EventData,
-}
-
-impl Exported {
-    /// Renders the event as one NDJSON line, without the newline.
-    pub fn line(&self) -> String {
-        let mut line = fields!(Object::new(), self.place, index batch at rules_version).field("type", self.name);
-        line = fields!(line, self, derived subject project key seq cause);
-        if !self.causes.is_empty() {
-            line = line.field("causes", runs_of(&self.causes));
-        }
-        for (name, digest) in self.by.iter().flat_map(|by| [("idempotency", by.idempotency), ("request", by.request)]) {
-            if let Some(digest) = digest {
-                line = line.field(name, digest);
-            }
-        }
-        if let Some(head) = &self.head {
-            line = line.field("head", head);
-        }
-        line.json("data", &self.data.to_json()).end()
-    }
-
-    /// Renders the event as a CloudEvent 1.0. `source` identifies the cluster, for example `/clusters/4b1d…`.
-    pub fn cloud_event(&self, source: &str) -> String {
-        let event = Object::new()
-            .field("specversion", "1.0")
-            .field("id", self.place.index.to_string())
-            .field("source", source)
-            .field("type", format_args!("hub.forge.{}.v1", self.name))
-            .field("subject", &self.subject)
-            .field("time", self.place.at)
-            .field("datacontenttype", "application/json");
-        // Source: the CloudEvents "Auth Context" extension.
-        let event = match self.key {
-            Some(key) => event.field("authtype", "api_key").field("authid", key),
-            None => event,
-        };
-        event.json("data", &self.data.to_json()).end()
-    }
-}
 
 /// Converts an event to its exported form.
 ///
@@ -215,9 +138,4 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         other => return job_of(index, other).map(|job| job.to_string()),
     };
     Some(subject)
-}
-
-/// Compresses ascending indices into inclusive ranges.
-fn runs_of(positions: &[EventIndex]) -> Vec<(EventIndex, EventIndex)> {
-    positions.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| (run[0], run[run.len() - 1])).collect()
 }

@@ -1,6 +1,5 @@
 //! The outcome of a replay, and its JSON form for `forge log verify` and `forge log replay`.
 
-use crate::export::json::{Object, fields};
 use crate::world::World;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -88,39 +87,79 @@ impl Report {
 
     /// Returns the output of `forge log verify -o json`.
     pub fn verify_json(&self) -> String {
-        self.verified().end()
-    }
-
-    fn verified(&self) -> Object {
-        let o = Object::new().field("ok", self.is_ok());
-        if let Some(fault) = &self.fault {
-            return o.field("error", fault);
-        }
-        fields!(o, self.world.head, events batches)
-            .field("head", self.world.head.digest)
-            .field("cluster", self.world.genesis.hex())
-            .field("first_index", self.start.events + 1)
-            .field("first_at", self.first_at.map(|at| at.to_string()))
-            .field("last_at", self.world.at.to_string())
-            .field("expected_head_index", self.expected_head_at)
-            // A decision that differs is a fault.
-            .object("decisions", [("rederived", self.rederived), ("differ", 0)])
-            .field("ledger_sum", signed(self.ledger_sum()))
-            .field("results_rechecked", self.rechecked)
-            .field("documents_refinished", self.recomputed)
-            .field("signatures_checked", self.signatures)
+        self.json(None)
     }
 
     /// Returns the output of `forge log replay -o json`, which adds the final state to that of `verify`.
     pub fn replay_json(&self) -> String {
-        let mut results = self.retired_results.clone().unwrap_or_default();
-        results.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));
-        let balances = self.world.ledger.balances();
-        self.verified()
-            .field("index", self.world.head.events)
-            .object("jobs", results.into_iter().map(|(id, digest)| (id.to_string(), digest)))
-            .object("balances", balances.map(|(account, amount)| (account.to_string(), signed(amount))))
-            .field("state_digest", self.world.state_digest().digest)
-            .end()
+        let mut jobs = self.retired_results.clone().unwrap_or_default();
+        jobs.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));
+        let balances = self.world.ledger.balances().map(|(account, amount)| (account.to_string(), signed(amount)));
+        let state_digest = self.world.state_digest().digest;
+        self.json(Some(FinalState { index: self.world.head.events, jobs, balances: balances.collect(), state_digest }))
     }
+
+    fn json(&self, state: Option<FinalState>) -> String {
+        let verified = self.is_ok().then(|| Verified {
+            events: self.world.head.events,
+            batches: self.world.head.batches,
+            head: self.world.head.digest,
+            cluster: self.world.genesis.hex(),
+            first_index: self.start.events + 1,
+            first_at: self.first_at,
+            last_at: self.world.at,
+            expected_head_index: self.expected_head_at,
+            // A decision that differs is a fault.
+            decisions: Decisions { rederived: self.rederived, differ: 0 },
+            ledger_sum: signed(self.ledger_sum()),
+            results_rechecked: self.rechecked,
+            documents_refinished: self.recomputed,
+            signatures_checked: self.signatures,
+        });
+        let output = Output { ok: self.is_ok(), error: self.fault.as_ref(), verified, state };
+        serde_json::to_string(&output).expect("a report serializes to JSON")
+    }
+}
+
+/// The JSON form of a [`Report`].
+#[derive(Serialize)]
+struct Output<'r> {
+    ok: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'r Fault>,
+    #[serde(flatten)]
+    verified: Option<Verified>,
+    #[serde(flatten)]
+    state: Option<FinalState>,
+}
+
+#[derive(Serialize)]
+struct Verified {
+    events: u64,
+    batches: u64,
+    head: Digest,
+    cluster: String,
+    first_index: u64,
+    first_at: Option<Timestamp>,
+    last_at: Timestamp,
+    expected_head_index: Option<EventIndex>,
+    decisions: Decisions,
+    ledger_sum: String,
+    results_rechecked: u64,
+    documents_refinished: u64,
+    signatures_checked: u64,
+}
+
+#[derive(Serialize)]
+struct Decisions {
+    rederived: u64,
+    differ: u64,
+}
+
+#[derive(Serialize)]
+struct FinalState {
+    index: u64,
+    jobs: BTreeMap<JobId, Digest>,
+    balances: BTreeMap<String, String>,
+    state_digest: Digest,
 }

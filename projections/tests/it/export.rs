@@ -2,10 +2,11 @@
 
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
+use forge_api::event::LogEntry;
 use forge_event::*;
 use forge_projections::export::{EventData, EventPlace, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 #[path = "../../../log/event/tests/it/samples.rs"]
 #[expect(dead_code, reason = "only the events are needed here")]
@@ -16,7 +17,7 @@ fn data_of_every_event_round_trips_through_json() {
     for event in samples::events() {
         let place = EventPlace { index: EventIndex(1842), ..EventPlace::default() };
         let data = render(place, None, &event, Some(&EventMetadata::default()), &World::default()).data;
-        let json: Value = serde_json::from_str(&data.to_json()).expect("valid JSON");
+        let json = data.to_json();
         assert_eq!(EventData::from_json(event.name(), &json), Some(data), "{}: {json}", event.name());
     }
 }
@@ -52,13 +53,8 @@ fn history() -> (Hub, Vec<Value>) {
         exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
         rest = &rest[length..];
     }
-    lines.extend(
-        exporter
-            .lines()
-            .lines()
-            .map(|line| serde_json::from_str::<Value>(line).expect("each line should be valid JSON")),
-    );
-    lines.push(serde_json::from_str(&exporter.trailer()).expect("the trailer should be valid JSON"));
+    lines.extend(exporter.take().iter().map(|event| json!(LogEntry::for_auditor(event))));
+    lines.push(json!(exporter.trailer()));
     (hub, lines)
 }
 
@@ -153,11 +149,9 @@ fn live_event_renders_without_fold_metadata() {
         let place = EventPlace { index, batch: 1, at: batch.at, rules_version: batch.rules_version };
         let rendered = render(place, None, event, None, &hub.follower);
         let line = &lines[index.0 as usize - 1];
-        assert_eq!(serde_json::from_str::<Value>(&rendered.data.to_json()).unwrap(), line["data"]);
+        assert_eq!(rendered.data.to_json(), line["data"]);
         assert_eq!(rendered.subject.as_deref(), line["subject"].as_str());
         assert_eq!(rendered.project.map(|p| p.to_string()).as_deref(), line["project"].as_str());
-        let cloud: Value = serde_json::from_str(&rendered.cloud_event("/clusters/c1")).unwrap();
-        assert_eq!(cloud["type"], format!("hub.forge.{}.v1", event.name()));
     }
 }
 
@@ -174,7 +168,7 @@ fn export_can_be_limited_to_an_index_range() {
     }
     let events = exporter.take();
     assert_eq!(events.iter().map(|e| e.place.index.0).collect::<Vec<_>>(), [6, 7]);
-    let trailer: Value = serde_json::from_str(&exporter.trailer()).unwrap();
+    let trailer = json!(exporter.trailer());
     assert_eq!((&trailer["first"], &trailer["last"], &trailer["batches"]), (&6.into(), &7.into(), &2.into()));
 }
 

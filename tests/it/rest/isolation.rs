@@ -99,11 +99,7 @@ async fn lists_events_and_ledger_are_scoped_to_the_project() {
     let events = outsider.get("/v1/events").await.is(200).json();
     let types = events["data"].as_array().expect("a list").iter().filter_map(|e| e["type"].as_str());
     let types: Vec<&str> = types.collect();
-    assert_eq!(
-        types,
-        ["hub.forge.project.created.v1", "hub.forge.key.created.v1"],
-        "expected only the project's own events"
-    );
+    assert_eq!(types, ["project.created", "key.created"], "expected only the project's own events");
     let summary = outsider.get("/v1/jobs/summary").await.is(200);
     assert!(
         !String::from_utf8_lossy(&summary.bytes).contains('1') || summary.json()["states"].is_null(),

@@ -24,28 +24,24 @@ async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     assert!(frames.iter().any(|f| f.event == "job.succeeded"), "the stream ended without job.succeeded: {frames:?}");
     for frame in &frames {
         let event = frame.json::<Value>().expect("JSON data");
-        assert_eq!(event["type"], format!("hub.forge.{}.v1", frame.event));
-        assert_eq!(event["id"], frame.id.map(|i| i.to_string()).unwrap_or_default());
-        assert_eq!(
-            (event["specversion"].as_str(), event["datacontenttype"].as_str()),
-            (Some("1.0"), Some("application/json"))
-        );
+        assert_eq!(event["type"], frame.event);
+        assert_eq!(event["index"].as_u64(), frame.id);
+        let fields = Vec::from_iter(event.as_object().expect("an object").keys());
+        assert_eq!(fields, ["index", "at", "type", "subject", "key", "data"], "the other fields are for auditors");
     }
     // A stream opened later has the same events.
     let mut later = EventStream::open(&client, &path, None).await;
     assert_eq!(later.until("end").await, frames);
     // The paginated list has them too, and may continue past the job's completion.
-    let mut paged: Vec<String> = Vec::new();
+    let mut paged: Vec<u64> = Vec::new();
     let mut next = format!("/v1/jobs/{}/events?limit=7", job.id);
     loop {
         let page = client.get(&next).await.is(200).json();
-        paged.extend(
-            page["data"].as_array().expect("a list").iter().filter_map(|e| e["id"].as_str().map(str::to_owned)),
-        );
+        paged.extend(page["data"].as_array().expect("a list").iter().filter_map(|e| e["index"].as_u64()));
         let Some(token) = page["next_page_token"].as_str() else { break };
         next = format!("/v1/jobs/{}/events?limit=7&page_token={token}", job.id);
     }
-    assert!(paged.starts_with(&ids.iter().map(u64::to_string).collect::<Vec<_>>()), "expected {ids:?}, got {paged:?}");
+    assert!(paged.starts_with(&ids), "expected {ids:?}, got {paged:?}");
 }
 
 #[tokio::test]
@@ -197,10 +193,10 @@ async fn log_entries_exports_and_events_agree() {
         lines[..lines.len() - 1].iter().skip_while(|line| line["index"] != accrued["index"]).collect();
     let later: Vec<Value> = later.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(later[..later.len() - 1].iter().collect::<Vec<_>>(), known);
-    // CloudEvents carry the same data.
+    // Lists of events carry the same data.
     let events = client.get(&format!("/v1/events?type=credit.*&subject={}&limit=100", job.id)).await.is(200).json();
     for event in events["data"].as_array().expect("events") {
-        let index: usize = event["id"].as_str().and_then(|i| i.parse().ok()).expect("an index");
+        let index = event["index"].as_u64().expect("an index") as usize;
         assert_eq!(event["data"], lines[index - 1]["data"]);
     }
 }

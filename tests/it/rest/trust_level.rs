@@ -63,7 +63,7 @@ async fn operator_quarantines_and_releases_an_agent_with_a_reason() {
     assert_eq!(quarantined["trust_level_change"]["text"], "an operator quarantined it: it was late");
     let events = client.get("/v1/events?type=agent.trust_level_requested").await.is(200).json();
     let key = forge_api::key::parse(&client.key).expect("a valid key").id;
-    assert_eq!(events["data"][0]["authid"], key.to_string(), "the log must record who made the request");
+    assert_eq!(events["data"][0]["key"], key.to_string(), "the log must record who made the request");
     let listed = client.get("/v1/agents?trust_level=quarantined").await.is(200).json();
     assert_eq!(listed["data"][0]["id"], agent);
     assert_eq!(

@@ -9,7 +9,7 @@ use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, field};
 use clap::{Subcommand, ValueEnum};
 use forge_api::diff::{Change, Diff};
-use forge_api::event::{CloudEvent, LogEntry};
+use forge_api::event::LogEntry;
 use forge_api::page::LIMIT_MAX;
 use forge_client::{Body, Request, path};
 use forge_event::Digest;
@@ -158,7 +158,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let subject = ids::subject(&session.client, subject).await?;
             let events = path("/v1/events", &[("type", r#type), ("subject", subject)]);
             let events_after = |index: u64| path(&events, &[("after", Some(index.to_string()))]);
-            let mut print = |event: &Body<CloudEvent>| watch::print_event(format, event);
+            let mut print = |event: &Body<LogEntry>| watch::print_event(format, event);
             let page = match after {
                 Some(index) if no_follow => session.client.list(&events_after(index), LIMIT_MAX).await?,
                 Some(index) => return watch::events(session, &events_after(index), &mut print).await,

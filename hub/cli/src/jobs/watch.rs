@@ -5,7 +5,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide};
 use crate::terminal::progress::Progress;
-use forge_api::event::CloudEvent;
+use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
 use forge_client::{Body, Request};
@@ -23,19 +23,19 @@ const WORD_BYTES_MAX: usize = 96;
 /// Number of characters kept of a truncated string.
 const TRUNCATED_CHARS: usize = 32;
 
-pub const EVENT_COLUMNS: &[Column<CloudEvent>] = &[
-    field!("INDEX", id),
-    field!("TIME", time),
-    wide(column("TYPE", |event| event.name().into())),
+pub const EVENT_COLUMNS: &[Column<LogEntry>] = &[
+    field!("INDEX", index),
+    field!("TIME", at),
+    wide(field!("TYPE", r#type)),
     field!("SUBJECT", subject),
-    wide(field!("API KEY", authid)),
+    wide(field!("API KEY", key)),
     column("DESCRIPTION", sentence),
     wide(column("DATA", |event| shortened(&event.data).to_string())),
 ];
 
 /// Describes an event as the dashboard does.
-fn sentence(event: &CloudEvent) -> String {
-    describe(event) + &join(&event.authid, "", |key| format!(" (by API key {key})"))
+fn sentence(event: &LogEntry) -> String {
+    describe(event) + &join(&event.key, "", |key| format!(" (by API key {key})"))
 }
 
 /// Truncates long opaque strings, such as hex-encoded documents.
@@ -54,16 +54,15 @@ fn shortened(data: &Value) -> Value {
 }
 
 /// Prints an event as one line.
-pub fn print_event(format: Format, event: &Body<CloudEvent>) {
-    let CloudEvent { id, time, subject, data, .. } = &**event;
-    let name = event.name();
+pub fn print_event(format: Format, event: &Body<LogEntry>) {
+    let LogEntry { index, at, r#type: name, subject, data, .. } = &**event;
     let subject = text(subject);
     let line = match format {
         Format::Json | Format::Ndjson => return output::json(event),
-        Format::Id => id.clone(),
-        Format::Table => format!("{id:>7}  {time}  {subject:<8} {}", sentence(event)),
+        Format::Id => index.to_string(),
+        Format::Table => format!("{index:>7}  {at}  {subject:<8} {}", sentence(event)),
         Format::Wide | Format::Csv => {
-            format!("{id:>7}  {time}  {name:<22} {subject:<8} {}  {}", sentence(event), shortened(data))
+            format!("{index:>7}  {at}  {name:<22} {subject:<8} {}  {}", sentence(event), shortened(data))
         }
     };
     output::out(&format!("{}\n", output::escaped_line(&line)));
@@ -124,7 +123,7 @@ pub async fn poll_until_finished(
 /// Prints a job's events as JSON until it finishes.
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
     let path = format!("/v1/jobs/{id}/events?until=terminal");
-    let mut print = |event: &Body<CloudEvent>| output::json(event);
+    let mut print = |event: &Body<LogEntry>| output::json(event);
     tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => return Err(detached(session, id)),
         done = events(session, &path, &mut print) => { done?; }
@@ -144,7 +143,7 @@ fn detached(session: &Session, id: &str) -> Failure {
 }
 
 /// Passes each event to `handle` until the hub ends the stream.
-pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> CommandResult {
+pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<LogEntry>)) -> CommandResult {
     Ok(session.client.follow(path, handle).await.map(|()| 0)?)
 }
 

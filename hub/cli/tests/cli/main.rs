@@ -169,7 +169,7 @@ fn each_outcome_has_its_exit_code() {
     home.run(&["job", "wait", &endless, "--timeout", "1ms"]).with(124);
     for follower in [&["job", "events", &endless, "--follow"][..], &["job", "watch", &endless], &["log", "tail"]] {
         let mut follows = home.start(&[follower, &["-o", "json"]].concat());
-        assert_eq!(follows.line()["specversion"], "1.0", "the first line of {follower:?}");
+        assert!(follows.line()["index"].is_u64(), "the first line of {follower:?}");
         assert_eq!(follows.stop_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
     }
     assert_eq!(home.json(&["job", "show", "last"])["id"], *endless, "Ctrl-C must not cancel the job");

@@ -2,43 +2,43 @@
 
 use crate::components;
 use crate::session::Session;
-use forge_api::event::{CloudEvent, EventData};
+use forge_api::event::{EventData, LogEntry};
 use forge_api::event_text::describe;
 use forge_api::readable::{credits, grouped};
 use maud::{Markup, html};
 
 const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Description", "")];
 
-pub fn table(session: &Session, events: &[CloudEvent]) -> Markup {
+pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
         // The job's page states the cause at its top.
-        let text = if event.name() == "job.failed" { "Job failed".into() } else { describe(event) };
-        html! { tr id={ "e" (event.id) } { (leading_cells(session, event)) td { (text) (api_key(event)) } } }
+        let text = if event.r#type == "job.failed" { "Job failed".into() } else { describe(event) };
+        html! { tr id={ "e" (event.index) } { (leading_cells(session, event)) td { (text) (api_key(event)) } } }
     });
     components::table(&COLUMNS, rows)
 }
 
 /// Renders an event's index, time and type. The index links to its job, or the overview, as of that event.
-pub fn leading_cells(session: &Session, event: &CloudEvent) -> Markup {
+pub fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
     let job = event.subject.as_deref().filter(|subject| subject.starts_with('j')).and_then(|id| id.split('.').next());
     let page = job.map_or_else(|| "/".into(), |job| format!("/jobs/{job}"));
     html! {
         td class="id hide-sm" {
-            a class="muted" href={ (page) "?at=" (event.id) } title="View the state at this event" {
-                (event.id.parse().map_or_else(|_| event.id.clone(), grouped))
+            a class="muted" href={ (page) "?at=" (event.index) } title="View the state at this event" {
+                (grouped(event.index))
             }
         }
-        td class="nowrap" { (session.clock.seconds(&event.time)) }
-        td class="id muted hide-sm" { (event.name()) }
+        td class="nowrap" { (session.clock.seconds(&event.at)) }
+        td class="id muted hide-sm" { (event.r#type) }
     }
 }
 
 /// Renders the API key whose request caused the event, if any, linked to the key's own events.
-pub fn api_key(event: &CloudEvent) -> Markup {
-    html! { @if let Some(key) = &event.authid { small { "by API key " a href={ "/log?subject=" (key) } { (key) } } } }
+pub fn api_key(event: &LogEntry) -> Markup {
+    html! { @if let Some(key) = &event.key { small { "by API key " a href={ "/log?subject=" (key) } { (key) } } } }
 }
 
 /// A job that spent its whole reservation still logs a release, which is not worth a row.
-fn is_empty_release(event: &CloudEvent) -> bool {
+fn is_empty_release(event: &LogEntry) -> bool {
     matches!(event.payload(), Some(EventData::CreditReleased { amount, .. }) if credits(&amount) == "0")
 }

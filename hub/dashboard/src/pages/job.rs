@@ -18,7 +18,7 @@ use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
-use forge_api::event::CloudEvent;
+use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobResult, JobState};
 use forge_api::page;
@@ -52,7 +52,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     };
     let types = if job.tasks.is_some() { EVENT_TYPES.into() } else { format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}") };
     let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
-    let events = session.api.get::<page::Page<CloudEvent>>(with_query(&format!("/v1/jobs/{id}/events"), query));
+    let events = session.api.get::<page::Page<LogEntry>>(with_query(&format!("/v1/jobs/{id}/events"), query));
     let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;

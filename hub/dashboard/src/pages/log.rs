@@ -8,7 +8,7 @@ use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
 use forge_api::cluster::{Cluster, Pruning};
-use forge_api::event::CloudEvent;
+use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::page;
 use forge_api::readable::grouped;
@@ -56,7 +56,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let Params { r#type: types, subject, page, comparison } = &params;
     let filters = [("subject", subject.trim()), ("type", &**types)];
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
-    let events: page::Page<CloudEvent> = session.api.get(with_query("/v1/events", query)).await?;
+    let events: page::Page<LogEntry> = session.api.get(with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
     let cluster: Option<Cluster> = match session.may(&[Scope::ClusterAdmin, Scope::AuditRead]) {
         true => session.api.get_if_allowed("/v1/cluster").await?,
@@ -145,9 +145,9 @@ fn filter_form(subject: &str, types: &str) -> Markup {
     }
 }
 
-fn row(session: &Session, event: &CloudEvent) -> Markup {
+fn row(session: &Session, event: &LogEntry) -> Markup {
     html! {
-        tr id={ "e" (event.id) } {
+        tr id={ "e" (event.index) } {
             (events::leading_cells(session, event))
             td { @if let Some(subject) = &event.subject { (id_link(session, subject)) } }
             td class="wrap" {

@@ -10,12 +10,11 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use forge_adapters::faults::nearest;
-use forge_api::event::{CloudEvent, type_fits};
+use forge_api::event::{LogEntry, type_fits};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::*;
 use forge_log::ReadError;
-use serde_json::Value;
 use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -28,7 +27,7 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
         ("after" = Option<u64>, Query, description = "Only events after this log index"),
         ("until" = Option<String>, Query, description = "Close the stream when the job finishes"),
         PageParams),
-    responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
+    responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
     security(("key" = ["jobs:read"])))]
 pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -49,7 +48,7 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     params(("subject" = Option<String>, Query), ("type" = Option<String>, Query), ("after" = Option<u64>, Query),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
-    responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
+    responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
     security(("key" = ["audit:read"]), ("key" = ["jobs:read"]), ("key" = ["provider"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
@@ -133,16 +132,14 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         response.headers_mut().extend(pruned.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
         view.mark(response::with_log_index(response, as_of_index))
     };
-    let source = stream::source(&request.rest);
-    let data = data.iter().map(|event| event.cloud_event(&source));
+    let data = data.iter().map(LogEntry::for_client);
     if accept.contains("application/x-ndjson") {
-        let lines: String = data.map(|event| event + "\n").collect();
+        let lines: String = data.map(|entry| response::json_line(&entry)).collect();
         let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
         return Ok(mark(response));
     }
     let next_page_token = last.map(|last| paging.token(last.0));
-    let data = data.map(|event| serde_json::from_str::<Value>(&event).expect("an event is rendered as JSON")).collect();
-    let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
+    let page = page::Page { data: data.collect(), next_page_token, as_of_index: as_of_index.0 };
     Ok(mark(response::json(StatusCode::OK, &page)))
 }
 

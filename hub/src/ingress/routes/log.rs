@@ -87,7 +87,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
         Replay::new(&request.rest, request.key_project, EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
-            let entry: LogEntry = serde_json::from_str(&event.line()).expect("an exported line is a log entry");
+            let entry = LogEntry::for_auditor(&event);
             let hash = Some(after.digest.to_string());
             let previous_hash = Some(before.digest.to_string());
             data.push(LogEntry { hash, previous_hash, ..entry });

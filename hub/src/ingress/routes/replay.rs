@@ -1,12 +1,13 @@
 //! Replays part of the log to recover what it does not store: causes, sequence numbers and ledger entries.
 
 use crate::handle::Hub;
-use crate::ingress::response::{ApiError, history_problem};
+use crate::ingress::response::{ApiError, history_problem, json_line};
 use crate::ingress::state::RestState;
 use crate::ingress::view::state_at;
 use crate::storage::past::{Moment, recorded};
 use axum::body::Body;
 use bytes::Bytes;
+use forge_api::event::LogEntry;
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::{ReadBatch, ReadError};
@@ -139,10 +140,12 @@ fn chunks(
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {
             match replay.next_batch().await {
-                Some(Ok(_)) => chunk.push_str(&replay.exporter.lines()),
+                Some(Ok(_)) => {
+                    chunk.extend(replay.exporter.take().iter().map(|event| json_line(&LogEntry::for_auditor(event))))
+                }
                 Some(Err(error)) => return Some((Err(error), None)),
                 None => {
-                    chunk.push_str(&replay.exporter.trailer());
+                    chunk.push_str(&json_line(&replay.exporter.trailer()));
                     return Some((Ok(chunk.into()), None));
                 }
             }

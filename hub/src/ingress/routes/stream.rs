@@ -8,7 +8,7 @@ use crate::ingress::state::RestState;
 use crate::ingress::view::View;
 use crate::storage::history::{IndexKey, Search};
 use axum::response::sse::Event as Frame;
-use forge_api::event::type_fits;
+use forge_api::event::{LogEntry, type_fits};
 use forge_event::*;
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
@@ -154,11 +154,6 @@ impl EventFilter {
         };
         self.job.is_some() && batch.events().any(ends)
     }
-}
-
-/// Returns the CloudEvents `source` of this cluster.
-pub fn source(rest: &RestState) -> String {
-    format!("/clusters/{}", rest.hub.cluster().hex())
 }
 
 /// Returns the first `limit` matching events after `after`, and the index of the last one if more follow.
@@ -385,7 +380,7 @@ impl EventStream {
 
     async fn take(&mut self, batch: &EventBatch) {
         match self.filter.of_batch(&self.rest, &View::present(&self.rest.hub), batch, self.cursor).await {
-            Ok(events) => self.ready.extend(events.iter().map(|event| frame(event, &source(&self.rest)))),
+            Ok(events) => self.ready.extend(events.iter().map(frame)),
             Err(_) => return self.bye(),
         }
         self.cursor = self.cursor.max(batch.last());
@@ -422,6 +417,7 @@ impl Drop for EventStream {
     }
 }
 
-fn frame(event: &Exported, source: &str) -> Frame {
-    Frame::default().id(event.place.index.to_string()).event(event.name).data(event.cloud_event(source))
+fn frame(event: &Exported) -> Frame {
+    let entry = serde_json::to_string(&LogEntry::for_client(event)).expect("an event serializes to JSON");
+    Frame::default().id(event.place.index.to_string()).event(event.name).data(entry)
 }

@@ -1,7 +1,8 @@
 //! The `data` field of each event type: one table that defines the type, its construction and its JSON form.
+//!
+//! The table is an allowlist: a field of an event stays private unless its row names it.
 
-use super::json::Object;
-use super::request::{canonical_request, changes, dependency, verify_mode};
+use super::request::{VerifyMode, canonical_request, changes, dependency};
 use crate::{digest_of, message};
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -75,30 +76,15 @@ macro_rules! event_data {
     (|$e:ident, $cx:ident| $($variant:ident $name:literal { $($field:ident: $type:ty $(= $value:expr)?),* $(,)? })*) => {
         /// The payload of an exported event. IDs, timestamps and credit amounts are strings, as in the REST API, and
         /// binary values are hex-encoded.
-        #[derive(Clone, PartialEq, Eq, Debug)]
+        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub enum EventData {
-            $(#[doc = concat!("`", $name, "`")] $variant { $($field: $type),* },)*
+            $(#[doc = concat!("`", $name, "`")] #[serde(rename = $name)] $variant { $($field: $type),* },)*
         }
 
         impl EventData {
             pub fn of(event: &Event, $cx: &Context) -> EventData {
                 match event {
                     $(Event::$variant($e) => EventData::$variant { $($field: event_data!(@value $e $field $($value)?)),* },)*
-                }
-            }
-
-            /// Parses the `data` of an event of type `name`. Returns `None` if the type is unknown or `data` is malformed.
-            pub fn from_json(name: &str, data: &Value) -> Option<EventData> {
-                match name {
-                    $($name => Some(EventData::$variant { $($field: <$type>::deserialize(&data[stringify!($field)]).ok()?),* }),)*
-                    _ => None,
-                }
-            }
-
-            /// Serializes the fields as a JSON object.
-            pub fn to_json(&self) -> String {
-                match self {
-                    $(EventData::$variant { $($field),* } => Object::new()$(.field(stringify!($field), $field))*.end(),)*
                 }
             }
         }
@@ -183,7 +169,7 @@ event_data! { |e, cx|
         max_credits: Option<String> = e.limits.max_credits().export(),
         inputs: Vec<Digest>,
         after: Vec<Value> = e.after.iter().map(dependency).collect(),
-        verify: BTreeMap<String, Value> = serde_json::from_str(&verify_mode(e.verify)).expect("a mode is an object"),
+        verify: Option<VerifyMode> = e.verify.map(VerifyMode::from),
         idempotency: Option<Digest> = cx.idempotency,
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
@@ -354,6 +340,18 @@ event_data! { |e, cx|
 }
 
 impl EventData {
+    /// Parses the `data` of an event of type `name`. Returns `None` if the type is unknown or `data` is malformed.
+    pub fn from_json(name: &str, data: &Value) -> Option<EventData> {
+        serde_json::from_value(serde_json::json!({name: data})).ok()
+    }
+
+    /// Returns the fields as a JSON object.
+    pub fn to_json(&self) -> Value {
+        let mut tagged = serde_json::to_value(self).expect("event data serializes to JSON");
+        let fields = tagged.as_object_mut().and_then(|tagged| tagged.values_mut().next());
+        fields.expect("a variant is an object with one entry").take()
+    }
+
     /// The event's ledger entries; empty if it moves no credits.
     pub fn entries(&self) -> &[LedgerPosting] {
         match self {

@@ -1,8 +1,48 @@
 //! The public JSON form of events.
 
 mod data;
-pub mod json;
 mod request;
 
 pub use data::{Context, EventData, LedgerPosting, PaidShards, VerificationCounts};
-pub use request::{canonical_request, verify_mode};
+pub use request::{VerifyMode, canonical_request};
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{Digest, EventBatch, EventIndex, KeyId, ProjectId, RequestOrigin, RulesVersion, Timestamp};
+
+/// Position and time of an event.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct EventPlace {
+    pub index: EventIndex,
+    /// Batch number, starting at 1.
+    pub batch: u64,
+    pub at: Timestamp,
+    pub rules_version: RulesVersion,
+}
+
+impl EventPlace {
+    pub fn of(index: EventIndex, batch: &EventBatch) -> EventPlace {
+        EventPlace { index, batch: batch.expected.batches + 1, at: batch.at, rules_version: batch.rules_version }
+    }
+}
+
+/// Everything that can be published about an event. `forge_api::event::LogEntry` selects what a reader may see.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Exported {
+    pub place: EventPlace,
+    pub name: &'static str,
+    pub derived: bool,
+    pub subject: Option<String>,
+    pub project: Option<ProjectId>,
+    pub key: Option<KeyId>,
+    /// Sequence number within the project; `None` without a project or unless the event was replayed.
+    pub seq: Option<u64>,
+    pub cause: Option<EventIndex>,
+    /// All causes in ascending order, if there is more than one.
+    pub causes: Vec<EventIndex>,
+    /// The request that caused a fact.
+    pub by: Option<RequestOrigin>,
+    /// Digest of the log head after the batch; set only on the batch's last event.
+    pub head: Option<Digest>,
+    pub data: EventData,
+}

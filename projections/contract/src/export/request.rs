@@ -1,20 +1,42 @@
 //! The canonical JSON form of a job submission, which exports include along with its digest.
 
-use super::json::{Object, fields};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use forge_event::*;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+#[derive(Serialize)]
+struct CanonicalRequest<'e> {
+    spec: Option<&'e RawValue>,
+    shard_cells: Option<u64>,
+    requirements: &'e Requirements,
+    #[serde(serialize_with = "all_limits")]
+    limits: &'e Limits,
+    priority: u8,
+    allow_wait: bool,
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    open: bool,
+}
+
 /// Serializes a submission with all fields, in a fixed order and without whitespace.
-///
-/// Shape: `{"spec":…,"shard_cells":…,"requirements":{…},"limits":{…},"priority":…,"allow_wait":…}`.
 pub fn canonical_request(e: &JobSubmitted) -> String {
-    let limits = JobLimit::ALL.map(|limit| (limit.name(), amount(limit, e.limits.get(limit))));
-    let o = Object::new().json("spec", &String::from_utf8_lossy(&e.spec));
-    let o = fields!(fields!(o, e, shard_cells requirements).object("limits", limits), e, priority allow_wait);
-    if e.is_open { o.field("open", true) } else { o }.end()
+    let request = CanonicalRequest {
+        spec: serde_json::from_slice(&e.spec).ok(),
+        shard_cells: e.shard_cells,
+        requirements: &e.requirements,
+        limits: &e.limits,
+        priority: e.priority,
+        allow_wait: e.allow_wait,
+        open: e.is_open,
+    };
+    serde_json::to_string(&request).expect("a request serializes to JSON")
+}
+
+fn all_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(JobLimit::ALL.map(|limit| (limit.name(), amount(limit, limits.get(limit)))))
 }
 
 /// Renders the amount of a limit the way clients write it: `"2.500000"`, `"300s"`, `"1500ms"`, `5`.
@@ -45,17 +67,23 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
     changes.iter().map(entry).collect()
 }
 
-/// Serializes the verification mode of a submission; `{}` if it has none.
-pub fn verify_mode(verify: Option<Verify>) -> String {
-    let object = Object::new();
-    match verify {
-        None => object,
-        Some(Verify::None) => object.field("mode", "none"),
-        Some(Verify::Adaptive { assurance }) => object.field("mode", "adaptive").field("assurance", assurance),
-        Some(Verify::Redundant { percent }) => object.field("mode", "redundant").field("percent", percent),
-        Some(Verify::Quorum { copies, agree }) => {
-            object.field("mode", "quorum").field("copies", copies).field("agree", agree)
+/// A verification mode, as clients write it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "mode", rename_all = "snake_case")]
+pub enum VerifyMode {
+    None,
+    Adaptive { assurance: Assurance },
+    Redundant { percent: u8 },
+    Quorum { copies: u8, agree: u8 },
+}
+
+impl From<Verify> for VerifyMode {
+    fn from(verify: Verify) -> VerifyMode {
+        match verify {
+            Verify::None => VerifyMode::None,
+            Verify::Adaptive { assurance } => VerifyMode::Adaptive { assurance },
+            Verify::Redundant { percent } => VerifyMode::Redundant { percent },
+            Verify::Quorum { copies, agree } => VerifyMode::Quorum { copies, agree },
         }
     }
-    .end()
 }

@@ -53,7 +53,7 @@ impl Runner {
 
     /// Formats a decision, such as `17 at 0s shard.assigned: j/0-2 to a until 120s, attempt 1 (because of 16)`.
     fn decision(&self, e: &Exported) -> String {
-        let data: Value = serde_json::from_str(&e.data.to_json()).expect("event data should be valid JSON");
+        let data = e.data.to_json();
         let text = |field: &str| match &data[field] {
             Value::String(text) => text.clone(),
             other => other.to_string(),
@@ -107,7 +107,7 @@ impl Runner {
             "enrolment.forgotten" => format!("token {}", text("enrolment")),
             "agent.released" => format!("{job} is {}, {}", text("to"), text("reason")),
             "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
-            _ => e.data.to_json(),
+            _ => data.to_string(),
         };
         let at = (e.place.at.0 - crate::harness::START.0) as f64 / 1000.0;
         let causes = if e.causes.is_empty() { e.cause.into_iter().collect() } else { e.causes.clone() };

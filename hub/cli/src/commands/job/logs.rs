@@ -4,7 +4,7 @@ use crate::jobs::tasks::logs::{self, Selection};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
-use forge_api::event::{CloudEvent, EventData};
+use forge_api::event::{EventData, LogEntry};
 use forge_api::job::Job;
 use forge_api::task::Task;
 use forge_client::Request;
@@ -85,7 +85,7 @@ async fn attempt_logs(session: &Session, id: &str) -> Result<Vec<AttemptLog>, Fa
     }
     let job = only.map_or(id.to_owned(), |shard| shard.job.to_string());
     let path = format!("/v1/jobs/{job}/events?type=attempt.logged");
-    let events = session.client.list::<CloudEvent>(&path, usize::MAX).await?.data;
+    let events = session.client.list::<LogEntry>(&path, usize::MAX).await?.data;
     let logs = events.iter().filter_map(|event| match event.payload()? {
         EventData::AttemptLogged { agent, attempt, shard, text, .. } if only.is_none_or(|only| only.shard == shard) => {
             Some(AttemptLog { id: format!("{job}.{shard}.{attempt}"), agent, log: text })

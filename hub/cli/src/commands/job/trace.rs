@@ -7,7 +7,7 @@ use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::terminal::output;
 use forge_api::change::{TRACEPARENT, trace_and_span};
-use forge_api::event::CloudEvent;
+use forge_api::event::LogEntry;
 use forge_api::job::Job;
 use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::text::time;
@@ -40,14 +40,14 @@ pub async fn run(session: &Session, id: &str, collector: Option<&str>) -> Comman
 
 /// Sends the trace of each job in the project as it finishes.
 pub async fn follow(session: &Session, collector: &str) -> CommandResult {
-    let head = session.client.list::<CloudEvent>("/v1/events?order=desc", 1).await?.as_of_index;
+    let head = session.client.list::<LogEntry>("/v1/events?order=desc", 1).await?.as_of_index;
     let types = Some("job.succeeded,job.failed,job.cancelled".to_owned());
     let path = path("/v1/events", &[("after", Some(head.to_string())), ("type", types)]);
     let (finished, mut jobs) = mpsc::channel(QUEUE_MAX);
     let mut sending = None;
     let report_unsent =
         |id: &str| output::err(&format!("failed to export {id}; retry with `forge job trace {id} --to {collector}`"));
-    let mut add = |event: &Body<CloudEvent>| {
+    let mut add = |event: &Body<LogEntry>| {
         let id = event.subject.clone().unwrap_or_default();
         if finished.try_send(id.clone()).is_err() {
             report_unsent(&id);
