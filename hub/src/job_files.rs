@@ -5,7 +5,7 @@ use crate::handle::Hub;
 use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
-use forge_event::JobId;
+use forge_event::{FailureCode, JobId};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry};
 use forge_projections::jobs::{Job, JobResult, JobState};
 use forge_projections::{RowOutcome, TaskRow};
@@ -27,7 +27,7 @@ pub struct FinishedJob {
 
 pub(crate) fn unreadable(id: JobId, error: &io::Error) -> Fault {
     tracing::error!(job = %id, %error, "failed to read a finished job");
-    Fault::new("job-unreadable", format!("this node failed to read the outputs of {id} from its disk"))
+    Fault::new(FailureCode::JobUnreadable, format!("this node failed to read the outputs of {id} from its disk"))
 }
 
 /// Returns a result document, which may be a blob.
@@ -84,7 +84,8 @@ impl FinishedJob {
         visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let submitted = &self.job.submitted;
-        let malformed = || Fault::new("job-unreadable", format!("this build cannot read the result of {}", self.id));
+        let malformed =
+            || Fault::new(FailureCode::JobUnreadable, format!("this build cannot read the result of {}", self.id));
         if self.job.state != JobState::Succeeded && self.job.succeeded_task_count == 0 {
             return Ok(());
         }
@@ -161,7 +162,10 @@ impl FinishedJob {
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
         match row_count == self.job.succeeded_task_count {
             true => Ok(()),
-            false => Err(Fault::new("job-unreadable", format!("job {} was deleted while it was being read", self.id))),
+            false => Err(Fault::new(
+                FailureCode::JobUnreadable,
+                format!("job {} was deleted while it was being read", self.id),
+            )),
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::fields::{self, Request, filled, request};
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Type, list};
 use forge_contract::FieldFault;
-use forge_event::{Digest, DurationMs};
+use forge_event::{Digest, DurationMs, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -131,7 +131,7 @@ pub fn sign(body: &Value) -> Result<(Digest, SignedOperation, DurationMs), Vec<F
     let request = SignRequest::describe().read(body, &mut faults);
     if matches!(request, Some(SignRequest::Get { range: Some((first, last)), .. }) if first > last) {
         let detail = "the first byte of `range` must not be greater than the last";
-        faults.add("/range", "out-of-range", detail, "use [0, 1023] for the first KiB");
+        faults.add("/range", FailureCode::OutOfRange, detail, "use [0, 1023] for the first KiB");
     }
     Ok(match fields::finish(faults, request)? {
         SignRequest::Put { digest, bytes, ttl } => {

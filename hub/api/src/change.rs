@@ -119,7 +119,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let mut faults = Faults::default();
     for (name, _) in spec.iter().filter(|(_, value)| !has_tasks && !matches!(value, Value::Null | Value::Bool(false))) {
         let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
-        faults.add(format!("/{name}"), "out-of-range", detail, "omit it to retry the whole job");
+        faults.add(format!("/{name}"), FailureCode::OutOfRange, detail, "omit it to retry the whole job");
     }
     fields::finish(faults, Some(()))?;
     let is_failed_only = spec.remove("failed_only") == Some(true.into());

@@ -2,7 +2,7 @@
 
 use crate::event::{EventData, LogEntry};
 use crate::readable::{capitalize, counted, credits, grouped, value};
-use forge_event::{AbandonReason, Role, Runs, ShardReportedFailed as Failed, TrustReason};
+use forge_event::{AbandonReason, FailureCode, Role, Runs, TrustReason};
 use serde_json::Value;
 
 /// Describes an event in one line. If its type says it all, the description is the type: `Key revoked`.
@@ -46,7 +46,7 @@ fn details(data: EventData) -> Option<String> {
             format!("{} will be checked as a possible cause of a failure", shard_list(&shards))
         }
         ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
-        ShardReportedFailed { shards, agent, code, .. } if code == Failed::NOT_STARTED_IN_TIME => {
+        ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
             format!("{} handed back by {agent}, which had no free core", shard_list(&shards))
         }
         ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),

@@ -169,7 +169,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
         Failure::Attempts { reason: RequeueReason::DiskFull, .. } => {
             vec![retry("free disk space on the agents, or add one that has more, then retry")]
         }
-        Failure::Attempts { last: Some(last), .. } if !of_code(&last.code).is_empty() => of_code(&last.code),
+        Failure::Attempts { last: Some(last), .. } if !of_code(last.code).is_empty() => of_code(last.code),
         Failure::Attempts { .. } | Failure::TooManyRecalls | Failure::TooManyRetries { .. } => vec![
             row!("see why the attempts failed", "forge job logs {id}"),
             retry("check that the agents are healthy, then retry"),
@@ -192,8 +192,13 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             hub_memory("use fewer, larger shards")
         }
         Failure::AccumulatorQuota { .. } | Failure::Effect(..) | Failure::Permanent { .. } => match failure.code() {
-            "effect-crashed" => vec![retry("retry if the nodes stopped for another reason, or else report a bug")],
-            "blob-unreadable" | "blob-unwritable" | "job-unreadable" | "overloaded" => {
+            FailureCode::EffectCrashed => {
+                vec![retry("retry if the nodes stopped for another reason, or else report a bug")]
+            }
+            FailureCode::BlobUnreadable
+            | FailureCode::BlobUnwritable
+            | FailureCode::JobUnreadable
+            | FailureCode::Overloaded => {
                 vec![retry("check that the hub's nodes are healthy, then retry")]
             }
             code if !of_code(code).is_empty() => of_code(code),
@@ -211,30 +216,39 @@ pub fn hub_memory(fix: &str) -> Vec<Suggestion> {
     vec![row!("{fix}, or ask the operator to raise the nodes' work memory", "--work-memory SIZE")]
 }
 
-/// Returns what to do about a [`Diagnostic`]'s code or the name of a task's [`Cause`], whatever the job's kind.
-pub fn of_code(code: &str) -> Vec<Suggestion> {
-    let grant =
-        || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
-    vec![match code {
-        "exit" | "exception" => {
+/// Returns what to do about any task that has failed with this cause.
+pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
+    vec![match cause {
+        Cause::Exit | Cause::Exception => {
             row!("check stderr; if the failure is temporary, allow retries", "--retries N", "retries=N")
         }
-        "signal" => row!("check stderr to see why the program crashed or was killed"),
-        "timeout" => row!("raise the time limit", "--time-limit DURATION", "time_limit="),
-        "out_of_memory" => {
+        Cause::Signal => row!("check stderr to see why the program crashed or was killed"),
+        Cause::Timeout => row!("raise the time limit", "--time-limit DURATION", "time_limit="),
+        Cause::OutOfMemory => {
             let grow = row!("let tasks that need it retry with more memory", "--max-memory SIZE", "max_memory=");
             return vec![row!("reserve more memory", "--memory SIZE", "memory="), grow];
         }
-        "out_of_disk" | "inputs-too-large" => row!("reserve more scratch space", "--disk SIZE", "disk="),
-        "missing_output" => {
+        Cause::MissingOutput => {
             row!("declare outputs relative to the program's working directory", "--output PATH", "outputs=")
         }
-        "unsafe_output" => row!("make the link's target an output too, or leave the link or special file out"),
-        "blob-lost" => row!("upload the file again or, if it is an output, submit its job again"),
-        "too_many_outputs" => row!("put the files into an archive, and declare that as the output"),
-        "lost" => row!("check why its agents crashed or disconnected, then retry"),
-        "not_started" => row!("check that the agents can run the program and install what it needs"),
-        "program-not-found" => {
+        Cause::UnsafeOutput => row!("make the link's target an output too, or leave the link or special file out"),
+        Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
+        Cause::NotStarted => row!("check that the agents can run the program and install what it needs"),
+        Cause::OutOfDisk => return of_code(FailureCode::InputsTooLarge),
+        Cause::Lost => return of_code(FailureCode::Lost),
+        Cause::QuotaExceeded => return of_code(FailureCode::BlobQuotaExceeded),
+    }]
+}
+
+/// Returns what to do about a failure code, whatever the job's kind.
+pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
+    let grant =
+        || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
+    vec![match code {
+        FailureCode::InputsTooLarge => row!("reserve more scratch space", "--disk SIZE", "disk="),
+        FailureCode::BlobLost => row!("upload the file again or, if it is an output, submit its job again"),
+        FailureCode::Lost => row!("check why its agents crashed or disconnected, then retry"),
+        FailureCode::ProgramNotFound => {
             let send = row!(
                 "install the program on the agents or in the job's image, or submit it as an input and run it as `./NAME`",
                 "--input FILE",
@@ -242,16 +256,22 @@ pub fn of_code(code: &str) -> Vec<Suggestion> {
             );
             return vec![send, grant()];
         }
-        "interpreter-not-found" => row!("use `#!/usr/bin/env NAME` and Unix line endings, or link a binary statically"),
-        "program-not-started" => return vec![row!("check that the program is executable (`chmod +x`)"), grant()],
-        "arguments-too-long" => row!("pass long values as files"),
-        "launcher-failed" => row!("ask the agent's owner to correct its launcher", "--launcher COMMAND"),
-        "gpu-unavailable" => row!("ask the agent's owner to check its GPUs and CUDA_VISIBLE_DEVICES", "--gpu MODEL"),
-        "network-not-allowed" => row!("ask the agent's owner to allow the network", "--allow-network"),
-        "python-not-found" => row!("ask the agent's owner to add this version of Python", "--python PATH"),
-        "accumulator-budget-exceeded" | "effect-timeout" => row!("split the work into smaller jobs"),
-        Failure::HUB_MEMORY => return hub_memory("split the work into smaller jobs"),
-        ShardReportedFailed::OVER_QUOTA | "quota_exceeded" => {
+        FailureCode::InterpreterNotFound => {
+            row!("use `#!/usr/bin/env NAME` and Unix line endings, or link a binary statically")
+        }
+        FailureCode::ProgramNotStarted => {
+            return vec![row!("check that the program is executable (`chmod +x`)"), grant()];
+        }
+        FailureCode::ArgumentsTooLong => row!("pass long values as files"),
+        FailureCode::LauncherFailed => row!("ask the agent's owner to correct its launcher", "--launcher COMMAND"),
+        FailureCode::GpuUnavailable => {
+            row!("ask the agent's owner to check its GPUs and CUDA_VISIBLE_DEVICES", "--gpu MODEL")
+        }
+        FailureCode::NetworkNotAllowed => row!("ask the agent's owner to allow the network", "--allow-network"),
+        FailureCode::PythonNotFound => row!("ask the agent's owner to add this version of Python", "--python PATH"),
+        FailureCode::AccumulatorBudgetExceeded | FailureCode::EffectTimeout => row!("split the work into smaller jobs"),
+        FailureCode::HubMemoryExceeded => return hub_memory("split the work into smaller jobs"),
+        FailureCode::BlobQuotaExceeded => {
             row!("ask an operator for a higher quota, or delete blobs or jobs", "forge job delete JOB", "job.delete()")
         }
         _ => return Vec::new(),

@@ -196,7 +196,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         && agree > copies
     {
         let detail = format!("`agree` must not exceed `copies` ({copies}), got {agree}");
-        faults.add("/verify/agree", "out-of-range", detail, "lower `agree` or raise `copies`");
+        faults.add("/verify/agree", FailureCode::OutOfRange, detail, "lower `agree` or raise `copies`");
     }
     let spec = check_spec(body, adapters, &mut faults);
     let (request, (adapter, checked)) = fields::finish(faults, request.zip(spec))?;
@@ -244,7 +244,7 @@ fn check_spec<'a>(
         let kinds = adapters.kinds();
         let detail = format!("unknown kind `{}`; expected one of {}", excerpt(kind), kinds.join(", "));
         let fix = did_you_mean(kind, &kinds).unwrap_or_else(|| "use one of these kinds".into());
-        faults.add("/kind", "unknown-kind", detail, &fix);
+        faults.add("/kind", FailureCode::UnknownKind, detail, &fix);
         return None;
     };
     let spec = body.get("spec").filter(|spec| !spec.is_null())?;
@@ -252,7 +252,7 @@ fn check_spec<'a>(
     let checked = checked.map_err(|found| found.into_iter().for_each(|fault| faults.push(fault))).ok()?;
     if checked.spec.len() > INLINE_BYTES_MAX {
         let detail = format!("spec is {} bytes; the limit is {INLINE_BYTES_MAX}", checked.spec.len());
-        faults.add("/spec", "too-large-inline", detail, "split the work into several jobs");
+        faults.add("/spec", FailureCode::TooLargeInline, detail, "split the work into several jobs");
     }
     Some((adapter, checked))
 }

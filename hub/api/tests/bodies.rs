@@ -25,11 +25,11 @@ impl Adapter for NullAdapter {
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let fault = |pointer: &str, code| SpecFault { pointer: pointer.into(), code, detail: "no".into(), fix: None };
         if shard_cells.is_some() {
-            return Err(vec![fault("/shard_cells", "out-of-range")]);
+            return Err(vec![fault("/shard_cells", FailureCode::OutOfRange)]);
         }
         match spec.get("shards").and_then(Value::as_u64) {
             Some(n) => Ok(CheckedSpec { spec: format!("{{\"shards\":{n}}}").into_bytes(), inputs: vec![] }),
-            None => Err(vec![fault("/spec/shards", "missing-field")]),
+            None => Err(vec![fault("/spec/shards", FailureCode::MissingField)]),
         }
     }
     fn plan(&self, _: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {

@@ -15,7 +15,7 @@ use forge_event::*;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttemptOutcome {
     Result { digest: Digest, bytes: Vec<u8> },
-    Failed { code: String, detail: String },
+    Failed { code: FailureCode, detail: String },
 }
 
 impl AttemptOutcome {

@@ -31,7 +31,7 @@ pub enum Submission {
     Deliver(Vec<Delivery>),
     ReportFailed {
         lease: LeaseId,
-        code: String,
+        code: FailureCode,
         /// The agent's error output, or the problem that the hub detected.
         log: String,
     },
@@ -180,7 +180,7 @@ impl HubSession {
 
     /// Handles a failure report or a broken stream. `log` is the agent's error output or the problem that the hub
     /// detected. Returns `false` if the lease is no longer live.
-    pub fn handle_failed(&mut self, lease: LeaseId, code: String, log: String) -> bool {
+    pub fn handle_failed(&mut self, lease: LeaseId, code: FailureCode, log: String) -> bool {
         match self.attempts.get_mut(&lease) {
             Some(phase @ Phase::Open) => {
                 *phase = Phase::Submitted;

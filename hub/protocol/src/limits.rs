@@ -15,8 +15,6 @@ pub const PRESENTED_MAX: usize = 4 * forge_event::limits::SLOTS_MAX as usize;
 pub const HUB_ADDRESSES_MAX: usize = 64;
 /// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
-/// Maximum length of a failed attempt's code.
-pub const CODE_BYTES_MAX: usize = 64;
 
 /// How often an agent that holds leases reports them. The hub renews only leases that are reported.
 pub const PROGRESS_INTERVAL_MS: u64 = 2_000;

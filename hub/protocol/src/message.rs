@@ -31,7 +31,7 @@ pub enum AgentToHub {
     Result { digest: Digest, bytes: Vec<u8> },
     /// Attempt stream, last message: the shard failed.
     Failed {
-        /// Kebab-case, at most [`crate::limits::CODE_BYTES_MAX`] bytes.
+        /// The name of a failure code. It is a string, so that a hub can accept a name that it does not know.
         code: String,
         /// Error output for the job's owner, at most [`crate::limits::DETAIL_BYTES_MAX`] bytes.
         detail: String,

@@ -33,7 +33,7 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
         result: result(id, job, world),
         error: job.error.as_ref().map(|failure| JobError {
-            code: failure.code().into(),
+            code: failure.code().name().into(),
             detail: message::of_job(id, failure),
             suggestions: remedies(id, job, adapters),
         }),

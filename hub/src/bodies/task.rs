@@ -59,7 +59,7 @@ pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
 pub fn task_remedies(row: &TaskRow, cause: Cause) -> Vec<Suggestion> {
     match &row.outcome {
         RowOutcome::Abandoned(why) if !remedy::of_code(why.code()).is_empty() => remedy::of_code(why.code()),
-        _ => remedy::of_code(cause.name()),
+        _ => remedy::of_cause(cause),
     }
 }
 

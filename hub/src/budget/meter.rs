@@ -1,6 +1,6 @@
 //! Holds running work to its grant of memory, and stops it once it is no longer wanted.
 
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
 use std::cell::Cell;
 use tokio_util::sync::CancellationToken;
@@ -54,7 +54,7 @@ impl Meter {
 
     fn ensure_wanted(&self) -> Result<(), Fault> {
         match self.stop.is_cancelled() || self.shortfall.get().is_some() {
-            true => Err(Fault::new("stopped", "the hub stopped this work")),
+            true => Err(Fault::new(FailureCode::Stopped, "the hub stopped this work")),
             false => Ok(()),
         }
     }

@@ -4,7 +4,7 @@
 
 use super::Dispatcher;
 use crate::handle::Hub;
-use crate::storage::blobs::{Grant, Holder, Operation, Owner, UNREADABLE};
+use crate::storage::blobs::{Grant, Holder, Operation, Owner};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault, NoBlobs};
@@ -241,7 +241,9 @@ impl BlobChecks {
         let may_wait = || self.job.has_tasks && dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
         loop {
             match self.clone().run(dispatcher.clone(), result.clone(), checks).await {
-                Err(fault) if fault.code == UNREADABLE && may_wait() => tokio::time::sleep(CHECK_RETRY_DELAY).await,
+                Err(fault) if fault.code == FailureCode::BlobUnreadable && may_wait() => {
+                    tokio::time::sleep(CHECK_RETRY_DELAY).await
+                }
                 outcome => return outcome,
             }
         }
@@ -264,7 +266,7 @@ impl BlobChecks {
         let kept = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded them through another node, so catch up first.
         if !kept()? && hub.barrier().await.is_err() {
-            return Err(Fault::new(UNREADABLE, "this node could not catch up with the log"));
+            return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
         }
         if !kept()? {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
@@ -304,6 +306,6 @@ impl Job {
         let named = self.adapter.result_blobs(&self.spec, plan, result);
         let held =
             named.iter().try_fold(true, |all, digest| owner.bytes_of(hub, digest).map(|bytes| all && bytes.is_some()));
-        held.map_err(|error| Fault::new(UNREADABLE, error.to_string()))
+        held.map_err(|error| Fault::new(FailureCode::BlobUnreadable, error.to_string()))
     }
 }

@@ -30,7 +30,7 @@ pub async fn run(
     let id = (job, result);
     if crashes.is_guilty(id) {
         fail_job(hub, job).await;
-        return Err(Fault::new("effect-crashed", ""));
+        return Err(Fault::new(FailureCode::EffectCrashed, ""));
     }
     let shared = dispatcher.clone();
     let runtime = tokio::runtime::Handle::current();
@@ -48,7 +48,7 @@ pub async fn run(
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
         () = hub.eventually(|world| world.jobs.open(job).is_none()) => {
-            return Err(Fault::new("job-ended", "the job has ended"));
+            return Err(Fault::new(FailureCode::JobEnded, "the job has ended"));
         }
     };
     crashes.clear(id);
@@ -57,14 +57,14 @@ pub async fn run(
         Ok(Err(fault)) => (fault.code, fault.detail),
         // This becomes the attempt's log, so it has only the measurements.
         Err(WorkError::TooLarge { bytes, bytes_max, cause }) => (
-            Failure::HUB_MEMORY,
+            FailureCode::HubMemoryExceeded,
             format!("{}: {} MiB > {} MiB", cause.pointer, bytes.div_ceil(1 << 20), bytes_max >> 20),
         ),
-        Err(WorkError::TimedOut) => ("effect-timeout", String::new()),
-        Err(WorkError::Panicked) => ("effect-panicked", String::new()),
-        Err(WorkError::QueueFull) => ("overloaded", String::new()),
+        Err(WorkError::TimedOut) => (FailureCode::EffectTimeout, String::new()),
+        Err(WorkError::Panicked) => (FailureCode::EffectPanicked, String::new()),
+        Err(WorkError::QueueFull) => (FailureCode::Overloaded, String::new()),
     };
-    tracing::warn!(%job, code, detail, "failed to validate result");
+    tracing::warn!(%job, %code, detail, "failed to validate result");
     Err(Fault::new(code, detail))
 }
 

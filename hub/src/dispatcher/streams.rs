@@ -2,11 +2,11 @@
 
 use forge_api::text;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Checks, Digest, LeaseId};
+use forge_event::{Checks, Digest, FailureCode, LeaseId};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_projections::adapter::Fault;
 use forge_protocol::frame::FrameError;
-use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
+use forge_protocol::limits::{DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
 use forge_protocol::{AgentToHub, Assembler};
 use std::io;
 
@@ -112,24 +112,22 @@ pub(super) fn decode_response(bytes: &[u8]) -> Result<Option<AgentToHub>, FrameE
     }
 }
 
-/// Sanitises an agent's failure report, returning a well-formed code and a message without control characters.
-pub(super) fn clean_failure(code: &str, detail: &str) -> (String, String) {
-    let mut code = code.to_string();
-    code.retain(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-    code.truncate(CODE_BYTES_MAX);
+/// Sanitises an agent's failure report, returning a known code and a message without control characters.
+pub(super) fn clean_failure(code: &str, detail: &str) -> (FailureCode, String) {
+    let code = FailureCode::from_name(code).unwrap_or(FailureCode::AgentError);
     let log = text::clean(detail.trim(), DETAIL_BYTES_MAX);
     (code, if log.is_empty() { "(no reason given)".into() } else { log })
 }
 
 /// Returns the message for a failure detected by this node.
-pub(super) fn explain_code(code: &str) -> &'static str {
+pub(super) fn explain_code(code: FailureCode) -> &'static str {
     match code {
-        "not-dispatchable" => "the hub could not build the shard's assignment",
-        "stream-broken" => "the agent reset the stream or exceeded the size limit",
-        "no-answer" => "the agent closed the stream without sending a result",
-        "too-large-inline" => "the result exceeds the 64 KiB limit for inline results",
-        "digest-mismatch" => "the result does not match its digest",
-        "blob-unreadable" => "the hub could not read the blobs referenced by the result",
+        FailureCode::NotDispatchable => "the hub could not build the shard's assignment",
+        FailureCode::StreamBroken => "the agent reset the stream or exceeded the size limit",
+        FailureCode::NoAnswer => "the agent closed the stream without sending a result",
+        FailureCode::TooLargeInline => "the result exceeds the 64 KiB limit for inline results",
+        FailureCode::DigestMismatch => "the result does not match its digest",
+        FailureCode::BlobUnreadable => "the hub could not read the blobs referenced by the result",
         _ => "the hub could not validate the result",
     }
 }
@@ -138,11 +136,11 @@ pub(super) fn explain_code(code: &str) -> &'static str {
 ///
 /// # Errors
 /// The failure code.
-pub(super) fn check_size_and_digest(digest: &Digest, bytes: &[u8]) -> Result<(), &'static str> {
+pub(super) fn check_size_and_digest(digest: &Digest, bytes: &[u8]) -> Result<(), FailureCode> {
     if bytes.len() > INLINE_BYTES_MAX {
-        Err("too-large-inline")
+        Err(FailureCode::TooLargeInline)
     } else if Digest::of(bytes) != *digest {
-        Err("digest-mismatch")
+        Err(FailureCode::DigestMismatch)
     } else {
         Ok(())
     }

@@ -4,7 +4,7 @@ use super::request::ApiRequest;
 use super::response::ApiError;
 use crate::budget::{Class, Lane, Meter, WorkError};
 use forge_api::{Code, Problem, remedy};
-use forge_event::{Failure, ProjectId};
+use forge_event::{FailureCode, ProjectId};
 use forge_projections::FieldFault;
 
 /// Runs `work` on a thread, in the turn of `project`. It is stopped if the client leaves or the request times out.
@@ -21,7 +21,7 @@ pub async fn run<T: Send + 'static>(
     Ok(outcome.map_err(|error| match error {
         WorkError::TooLarge { cause, .. } => Problem::fields(vec![FieldFault {
             pointer: cause.pointer.into(),
-            code: Failure::HUB_MEMORY.into(),
+            code: FailureCode::HubMemoryExceeded.name().into(),
             detail: format!("reading the inputs {error}"),
             fix: None,
         }])

@@ -64,7 +64,9 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         }
         let fact = JobInputsListed { job, digests, is_complete: false };
         // The planner drops this future when the job or the term ends.
-        commit(&hub, fact.into()).await.map_err(|rejection| Fault::new("blob-missing", rejection.to_string()))?;
+        commit(&hub, fact.into())
+            .await
+            .map_err(|rejection| Fault::new(FailureCode::BlobMissing, rejection.to_string()))?;
     }
     Ok(())
 }
@@ -97,8 +99,9 @@ pub fn plan_tasks(
                 && (other.job.project(), &other.job.submitted.kind) == (submitted.project, &submitted.kind)
         };
         let detail = || format!("the argument {id} is not a Python job of this project that has succeeded");
-        let argument =
-            FinishedJob::read(hub, id)?.filter(is_alike).ok_or_else(|| Fault::new("unknown-job", detail()))?;
+        let argument = FinishedJob::read(hub, id)?
+            .filter(is_alike)
+            .ok_or_else(|| Fault::new(FailureCode::UnknownJob, detail()))?;
         files.push(vec![argument.store_values(hub, blobs)?]);
     }
     Ok(adapter.plan_with_files(&submitted.spec, files, blobs)?)

@@ -38,7 +38,7 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
         let detail = format!(
             "cannot reuse {from}: both jobs must be commands of the same version, with at most {TASKS_MAX} tasks"
         );
-        return Err(Fault::new("bad-input", detail).into());
+        return Err(Fault::new(FailureCode::BadInput, detail).into());
     }
     context.meter.hold(earlier.shard_count * SET_ENTRY_BYTES, REUSE)?;
     context.meter.hold(Planned::memory_bytes(&plan.body), REUSE)?;
@@ -111,7 +111,7 @@ impl Comparison<'_> {
             match self.compare(task, reader)? {
                 Err(_) if self.job.reused.tasks.contains(task) => {
                     return Err(Fault::new(
-                        "job-unreadable",
+                        FailureCode::JobUnreadable,
                         format!("a job that {} has retried was deleted during the comparison", self.from),
                     ));
                 }
@@ -220,8 +220,8 @@ impl Parts<'_> {
         match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact.into()))) {
             // The part has been committed before, or the job has ended.
             None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
-            Some(Err(Rejection::QuotaExceeded { detail })) => Err(Fault::new(ShardReportedFailed::OVER_QUOTA, detail)),
-            Some(Err(rejection)) => Err(Fault::new("job-unreadable", rejection.to_string())),
+            Some(Err(Rejection::QuotaExceeded { detail })) => Err(Fault::new(FailureCode::BlobQuotaExceeded, detail)),
+            Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
         }
     }
 }

@@ -174,7 +174,7 @@ fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &
         Event::JobFailed(e) => {
             let seconds = ended.get(&e.job).map(|job| job.seconds);
             let detail = forge_projections::explain::message::of_job(e.job, &e.failure);
-            line!(info, index, "job failed", job = %e.job, seconds, code = e.failure.code(), detail);
+            line!(info, index, "job failed", job = %e.job, seconds, code = e.failure.code().name(), detail);
         }
         Event::JobCancelled(e) => line!(info, index, "job cancelled", job = %e.job, reason = e.reason, key),
         Event::StagesCompared(StagesCompared { job, changed: Some(stage) }) => {

@@ -1,14 +1,13 @@
 //! Why a job, an effect or a task failed. These are values: their messages and remedies are written when they are read.
 
-use crate::{AttemptNumber, Credits, DurationMs, EffectId, JobId, ProjectId, RequeueReason, ShardIndex};
+use crate::{AttemptNumber, Credits, DurationMs, EffectId, FailureCode, JobId, ProjectId, RequeueReason, ShardIndex};
 use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 /// What a program, a file reader or the operating system reported. The rules may copy `text`, but act only on `code`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Diagnostic {
-    /// Kebab-case, such as `program-not-found`.
-    pub code: String,
+    pub code: FailureCode,
     /// Untrusted, possibly empty, and at most [`crate::limits::ATTEMPT_LOG_BYTES_MAX`] bytes.
     pub text: String,
 }
@@ -116,55 +115,50 @@ pub enum Abandonment {
 }
 
 impl Failure {
-    /// The code of a job that failed because its tasks did.
-    pub const TASKS: &str = "tasks-failed";
-    /// The code of work that exceeds a node's memory budget.
-    pub const HUB_MEMORY: &str = "hub-memory-exceeded";
-
     /// Returns the code that clients branch on.
-    pub fn code(&self) -> &str {
+    pub fn code(&self) -> FailureCode {
         match self {
-            Failure::Cancelled(_) => "cancelled",
-            Failure::Deadline(_) => "deadline-exceeded",
-            Failure::Dependency { .. } => "dependency-failed",
-            Failure::NoPrice(_) => "no-price",
-            Failure::TaskTooLarge(..) => "unschedulable",
-            Failure::Credits { .. } => "quota-exceeded",
-            Failure::AccumulatorQuota { .. } => "accumulator-budget-exceeded",
+            Failure::Cancelled(_) => FailureCode::Cancelled,
+            Failure::Deadline(_) => FailureCode::DeadlineExceeded,
+            Failure::Dependency { .. } => FailureCode::DependencyFailed,
+            Failure::NoPrice(_) => FailureCode::NoPrice,
+            Failure::TaskTooLarge(..) => FailureCode::Unschedulable,
+            Failure::Credits { .. } => FailureCode::QuotaExceeded,
+            Failure::AccumulatorQuota { .. } => FailureCode::AccumulatorBudgetExceeded,
             Failure::Effect(_, failure) => failure.code(),
-            Failure::Permanent { last, .. } => &last.code,
-            Failure::Attempts { .. } | Failure::TooManyRecalls => "attempts-exhausted",
-            Failure::Unconfirmed => "unconfirmed",
-            Failure::ShardCrashed(_) => "shard-crashed",
-            Failure::TooManyRetries { .. } => "too-many-exceptions",
-            Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => Failure::TASKS,
+            Failure::Permanent { last, .. } => last.code,
+            Failure::Attempts { .. } | Failure::TooManyRecalls => FailureCode::AttemptsExhausted,
+            Failure::Unconfirmed => FailureCode::Unconfirmed,
+            Failure::ShardCrashed(_) => FailureCode::ShardCrashed,
+            Failure::TooManyRetries { .. } => FailureCode::TooManyExceptions,
+            Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => FailureCode::TasksFailed,
         }
     }
 }
 
 impl EffectFailure {
     /// Returns the code that clients branch on.
-    pub fn code(&self) -> &str {
+    pub fn code(&self) -> FailureCode {
         match self {
-            EffectFailure::Reported(reported) => &reported.code,
-            EffectFailure::Memory { .. } => Failure::HUB_MEMORY,
-            EffectFailure::TimedOut(_) => "effect-timeout",
-            EffectFailure::Panicked => "effect-panicked",
-            EffectFailure::Crashed => "effect-crashed",
-            EffectFailure::Overloaded => "overloaded",
-            EffectFailure::JobUnreadable => "job-unreadable",
-            EffectFailure::DependencyDeleted(_) => "dependency-deleted",
-            EffectFailure::TooManyInputs { .. } => "too-many-inputs",
-            EffectFailure::ShardCount(_) => "plan-too-large",
-            EffectFailure::WrongOutput(_) => "wrong-output",
-            EffectFailure::PlanBytes(_) => "too-large-inline",
+            EffectFailure::Reported(reported) => reported.code,
+            EffectFailure::Memory { .. } => FailureCode::HubMemoryExceeded,
+            EffectFailure::TimedOut(_) => FailureCode::EffectTimeout,
+            EffectFailure::Panicked => FailureCode::EffectPanicked,
+            EffectFailure::Crashed => FailureCode::EffectCrashed,
+            EffectFailure::Overloaded => FailureCode::Overloaded,
+            EffectFailure::JobUnreadable => FailureCode::JobUnreadable,
+            EffectFailure::DependencyDeleted(_) => FailureCode::DependencyDeleted,
+            EffectFailure::TooManyInputs { .. } => FailureCode::TooManyInputs,
+            EffectFailure::ShardCount(_) => FailureCode::PlanTooLarge,
+            EffectFailure::WrongOutput(_) => FailureCode::WrongOutput,
+            EffectFailure::PlanBytes(_) => FailureCode::TooLargeInline,
         }
     }
 }
 
 impl Abandonment {
     /// Returns the code that clients branch on.
-    pub fn code(&self) -> &str {
-        if let Abandonment::Reported(reported) = self { &reported.code } else { "lost" }
+    pub fn code(&self) -> FailureCode {
+        if let Abandonment::Reported(reported) = self { reported.code } else { FailureCode::Lost }
     }
 }

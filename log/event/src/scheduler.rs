@@ -1,5 +1,6 @@
 //! Scheduler events: leases, failed attempts and checkpoints.
 
+use crate::FailureCode;
 use crate::digest::Digest;
 use crate::id::*;
 use crate::named;
@@ -110,20 +111,7 @@ pub struct ShardReportedFailed {
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shards: Runs,
-    pub code: String,
-}
-
-impl ShardReportedFailed {
-    /// Failure code for a full disk. The shard is not at fault and is reassigned.
-    pub const DISK_FULL: &str = "agent-disk-full";
-    /// Failure code for a prefetched task that was still waiting for a core after about 2 s. The agent
-    /// hands it back unstarted, which counts against neither of them. A task with a reservation is never handed back.
-    pub const NOT_STARTED_IN_TIME: &str = "not-started-in-time";
-    /// Failure code for an upload that the project's blob quota has no room for.
-    pub const OVER_QUOTA: &str = "blob-quota-exceeded";
-    /// Failure codes for a shard of a built-in kind that has exceeded its reservation.
-    pub const OUT_OF_MEMORY: &str = "out-of-memory";
-    pub const SCRATCH_LIMIT: &str = "scratch-limit";
+    pub code: FailureCode,
 }
 
 named! {
@@ -133,7 +121,7 @@ named! {
         Failed = "failed",
         Rejected = "rejected",
         Voided = "voided",
-        /// The agent reported [`ShardReportedFailed::DISK_FULL`].
+        /// The agent reported [`FailureCode::AgentDiskFull`].
         DiskFull = "disk-full",
         /// The result was accepted and signed, but came from a discredited agent or was aggregated with its results.
         Recalled = "recalled",
@@ -143,7 +131,7 @@ named! {
         TaskFailed = "task-failed",
         /// The task's program ran out of memory, and gets more. The result stays paid.
         OutOfMemory = "out-of-memory",
-        /// The agent reported [`ShardReportedFailed::NOT_STARTED_IN_TIME`].
+        /// The agent reported [`FailureCode::NotStartedInTime`].
         HandedBack = "handed-back",
         /// The task was stopped because its agent was shutting down.
         Preempted = "preempted",

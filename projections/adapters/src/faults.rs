@@ -3,6 +3,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Fault, SpecFault};
 
 /// Maximum length of client input quoted in a message.
@@ -60,16 +61,16 @@ fn distance(a: &str, b: &str) -> usize {
     row[b.len()]
 }
 
-/// An error in an input file, with a kebab-case code, a message and a suggested fix.
+/// An error in an input file, with a code, a message and a suggested fix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileFault {
-    pub code: &'static str,
+    pub code: FailureCode,
     pub detail: String,
     pub fix: &'static str,
 }
 
 impl FileFault {
-    pub fn new(code: &'static str, detail: impl Into<String>, fix: &'static str) -> FileFault {
+    pub fn new(code: FailureCode, detail: impl Into<String>, fix: &'static str) -> FileFault {
         FileFault { code, detail: detail.into(), fix }
     }
 
@@ -97,7 +98,7 @@ pub struct Faults(Vec<SpecFault>);
 
 impl Faults {
     /// Adds a fault. `fix` tells the client what to do, and may be empty.
-    pub fn add(&mut self, pointer: impl Into<String>, code: &'static str, detail: impl Into<String>, fix: &str) {
+    pub fn add(&mut self, pointer: impl Into<String>, code: FailureCode, detail: impl Into<String>, fix: &str) {
         let fix = (!fix.is_empty()).then(|| fix.to_string());
         self.push(SpecFault { pointer: pointer.into(), code, detail: detail.into(), fix });
     }
@@ -116,14 +117,19 @@ impl Faults {
     /// Adds a fault for a missing field. `example` is a valid value, as JSON.
     pub fn missing(&mut self, pointer: &str, example: &str) {
         let name = pointer.rsplit('/').next().unwrap_or(pointer);
-        self.add(pointer, "missing-field", format!("`{name}` is required"), &format!("add \"{name}\": {example}"));
+        self.add(
+            pointer,
+            FailureCode::MissingField,
+            format!("`{name}` is required"),
+            &format!("add \"{name}\": {example}"),
+        );
     }
 
     /// Adds a fault if `shard_cells` is 0.
     pub fn check_shard_cells(&mut self, shard_cells: Option<u64>) {
         if shard_cells == Some(0) {
             let fix = "omit it to let the planner choose";
-            self.add("/shard_cells", "out-of-range", "`shard_cells` must be at least 1", fix);
+            self.add("/shard_cells", FailureCode::OutOfRange, "`shard_cells` must be at least 1", fix);
         }
     }
 
@@ -132,7 +138,12 @@ impl Faults {
         if let Some(i) = numbers.windows(2).position(|pair| pair[0] >= pair[1]) {
             let detail =
                 format!("values must be strictly increasing, but {:?} is followed by {:?}", numbers[i], numbers[i + 1]);
-            self.add(format!("{pointer}/{}", i + 1), "not-ascending", detail, "sort the values and remove duplicates");
+            self.add(
+                format!("{pointer}/{}", i + 1),
+                FailureCode::NotAscending,
+                detail,
+                "sort the values and remove duplicates",
+            );
         }
     }
 
@@ -162,7 +173,7 @@ impl Faults {
 pub fn lengths_agree(faults: &mut Faults, pointer: &str, what: &str, expected: usize, found: usize) -> bool {
     if expected != found {
         let detail = format!("expected {expected} {what}, got {found}");
-        faults.add(pointer, "length-mismatch", detail, "use lists of equal length");
+        faults.add(pointer, FailureCode::LengthMismatch, detail, "use lists of equal length");
     }
     expected == found
 }

@@ -9,7 +9,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -114,14 +114,29 @@ pub struct Header {
 
 const SAVE: &str = "save the array with numpy.save";
 
+/// The codes with which a malformed or unsupported .npy file is rejected.
+pub const FAULTS: [FailureCode; 11] = [
+    FailureCode::NpyDtype,
+    FailureCode::NpyFortranOrder,
+    FailureCode::NpyHeader,
+    FailureCode::NpyHeaderTooLong,
+    FailureCode::NpyLength,
+    FailureCode::NpyObject,
+    FailureCode::NpyShape,
+    FailureCode::NpyShapeOverflow,
+    FailureCode::NpyStructured,
+    FailureCode::NpyTruncated,
+    FailureCode::NpyVersion,
+];
+
 fn bad_header(why: impl fmt::Display) -> FileFault {
     // The reason may quote long stretches of the file.
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(200).collect();
-    FileFault::new("npy-header", format!("invalid .npy header: {why}"), SAVE)
+    FileFault::new(FailureCode::NpyHeader, format!("invalid .npy header: {why}"), SAVE)
 }
 
 fn truncated() -> FileFault {
-    FileFault::new("npy-truncated", "the .npy header is truncated", "upload the complete file again")
+    FileFault::new(FailureCode::NpyTruncated, "the .npy header is truncated", "upload the complete file again")
 }
 
 impl Header {
@@ -199,24 +214,28 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
     let first = &mut prefix[..bytes.min(PREFIX_BYTES_MAX) as usize];
     part(0, first)?;
     if first.starts_with(b"PK\x03\x04") {
-        return Err(FileFault::new("not-npy", "not a .npy file, but a ZIP archive such as numpy.savez writes", SAVE));
+        return Err(FileFault::new(
+            FailureCode::NotNpy,
+            "not a .npy file, but a ZIP archive such as numpy.savez writes",
+            SAVE,
+        ));
     }
     if !first.iter().zip(MAGIC).all(|(found, magic)| found == magic) || first.is_empty() {
         let detail = "not a .npy file: it does not start with \\x93NUMPY";
-        return Err(FileFault::new("not-npy", detail, SAVE));
+        return Err(FileFault::new(FailureCode::NotNpy, detail, SAVE));
     }
     let (start, length) = match first {
         [_, _, _, _, _, _, 1, _, low, high, ..] => (10, u64::from(u16::from_le_bytes([*low, *high]))),
         [_, _, _, _, _, _, 2 | 3, _, a, b, c, d] => (12, u64::from(u32::from_le_bytes([*a, *b, *c, *d]))),
         [_, _, _, _, _, _, major, ..] if !(1..=3).contains(major) => {
             let detail = format!("unsupported .npy version {major}; expected 1 to 3");
-            return Err(FileFault::new("npy-version", detail, SAVE));
+            return Err(FileFault::new(FailureCode::NpyVersion, detail, SAVE));
         }
         _ => return Err(truncated()),
     };
     if length > HEADER_BYTES_MAX {
         let detail = format!("the header is {length} bytes; the limit is {HEADER_BYTES_MAX}");
-        return Err(FileFault::new("npy-header-too-long", detail, SAVE));
+        return Err(FileFault::new(FailureCode::NpyHeaderTooLong, detail, SAVE));
     }
     if bytes < start + length {
         return Err(truncated());
@@ -229,12 +248,12 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
     let others = header.shape.iter().filter(|n| **n > 0).try_fold(header.number.bytes(), |p, n| p.checked_mul(*n));
     let (Some(data), Some(_)) = (data, others.filter(|p| *p <= i64::MAX as u64)) else {
         let detail = "the array's size overflows a 64-bit integer";
-        return Err(FileFault::new("npy-shape-overflow", detail, "split the array into several files"));
+        return Err(FileFault::new(FailureCode::NpyShapeOverflow, detail, "split the array into several files"));
     };
     let expected = header.data_start + data;
     if bytes != expected {
         let detail = format!("the header implies a file of {expected} bytes, but it is {bytes} bytes");
-        return Err(FileFault::new("npy-length", detail, "upload the complete file again"));
+        return Err(FileFault::new(FailureCode::NpyLength, detail, "upload the complete file again"));
     }
     Ok(header)
 }
@@ -271,18 +290,18 @@ fn parse(text: &[u8], data_start: u64) -> Result<Header, FileFault> {
     let unusable = |code, detail| FileFault::new(code, detail, "save it with numpy.save(file, a.astype('f8'))");
     let descr = match &descr {
         Value::String(descr) if descr.starts_with("|O") => {
-            return Err(unusable("npy-object", "object arrays are not supported".into()));
+            return Err(unusable(FailureCode::NpyObject, "object arrays are not supported".into()));
         }
         Value::String(descr) if !descr.starts_with("|V") => descr,
         _ => {
             let detail = "structured arrays are not supported";
-            return Err(unusable("npy-structured", detail.into()));
+            return Err(unusable(FailureCode::NpyStructured, detail.into()));
         }
     };
     let number = Number::of_descr(descr).ok_or_else(|| {
         let detail =
             format!("unsupported dtype {}; expected float32, float64, an integer type or bool", excerpt(descr));
-        unusable("npy-dtype", detail)
+        unusable(FailureCode::NpyDtype, detail)
     })?;
     Ok(Header { number, shape, fortran: fortran_order, data_start })
 }

@@ -8,11 +8,12 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Kind {
-    code: &'static str,
+    code: FailureCode,
     text: String,
     /// The number of occurrences, what they are, and the location of the first. `None` for a one-off warning.
     count: Option<(u64, &'static str, String)>,
@@ -24,13 +25,13 @@ pub struct Warnings(Vec<Kind>);
 
 impl Warnings {
     /// Adds a one-off warning. `code` is the error code under `strict`.
-    pub fn add(&mut self, code: &'static str, text: impl Into<String>) {
+    pub fn add(&mut self, code: FailureCode, text: impl Into<String>) {
         self.0.push(Kind { code, text: text.into(), count: None });
     }
 
     /// Counts an occurrence. The message is "{count} {noun} {text} (the first {place})", where `noun` has a regular
     /// plural and `place` is a phrase such as "on line 9".
-    pub fn count(&mut self, code: &'static str, (noun, text): (&'static str, &str), place: impl Display) {
+    pub fn count(&mut self, code: FailureCode, (noun, text): (&'static str, &str), place: impl Display) {
         match self.0.iter_mut().find(|kind| kind.code == code && kind.text == text) {
             Some(Kind { count: Some((count, ..)), .. }) => *count += 1,
             _ => self.0.push(Kind { code, text: text.into(), count: Some((1, noun, place.to_string())) }),
@@ -66,11 +67,18 @@ mod tests {
     fn warnings_are_counted_with_their_first_location() {
         let mut warnings = Warnings::default();
         (7..10).for_each(|line| {
-            warnings.count("no-wind", ("point", "without wind speed were skipped"), format_args!("in line {line}"))
+            warnings.count(
+                FailureCode::MissingWind,
+                ("point", "without wind speed were skipped"),
+                format_args!("in line {line}"),
+            )
         });
-        warnings.add("odd", "the file is \"odd\"");
+        warnings.add(FailureCode::BadLine, "the file is \"odd\"");
         let texts = warnings.texts();
         assert_eq!(texts, ["3 points without wind speed were skipped (the first in line 7)", "the file is \"odd\""]);
-        assert_eq!(warnings.faults().map(|fault| fault.code).collect::<Vec<_>>(), ["no-wind", "odd"]);
+        assert_eq!(
+            warnings.faults().map(|fault| fault.code).collect::<Vec<_>>(),
+            [FailureCode::MissingWind, FailureCode::BadLine]
+        );
     }
 }

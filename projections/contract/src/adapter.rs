@@ -22,15 +22,14 @@ pub use tree::{EntryKind, Slice, TreeEntry};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 
 /// A problem with one field of a spec.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecFault {
     /// JSON pointer into the request body, e.g. `/spec/params/volatility`.
     pub pointer: String,
-    /// Kebab-case: `unknown-field`, `missing-field`, `out-of-range`, `unknown-model`, `unknown-kind`, `too-large-inline`, …
-    pub code: &'static str,
+    pub code: FailureCode,
     /// What is wrong, including the limit that applies.
     pub detail: String,
     /// How to fix it, e.g. "did you mean `samples`?".
@@ -148,7 +147,7 @@ pub trait Blobs {
     /// # Errors
     /// `blob-missing`, or `blob-unwritable`, which is the default: only the hub's store has outputs.
     fn keep_as(&self, _digest: &Digest, name: &str) -> Result<(), Fault> {
-        Err(Fault::new("blob-unwritable", alloc::format!("this blob store cannot keep the output `{name}`")))
+        Err(Fault::new(FailureCode::BlobUnwritable, alloc::format!("this blob store cannot keep the output `{name}`")))
     }
 
     /// Reads a whole blob of at most `bytes_max` bytes.
@@ -159,7 +158,7 @@ pub trait Blobs {
         let bytes = self.bytes(digest)?;
         if bytes > bytes_max {
             let detail = alloc::format!("blob {digest} is {bytes} bytes long, which exceeds the limit of {bytes_max}");
-            return Err(Fault::new("blob-too-large", detail));
+            return Err(Fault::new(FailureCode::BlobTooLarge, detail));
         }
         let mut buffer = alloc::vec![0; bytes as usize];
         self.read(digest, 0, &mut buffer)?;
@@ -173,7 +172,7 @@ pub struct NoBlobs;
 
 impl Blobs for NoBlobs {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        Err(Fault::new("blob-missing", alloc::format!("blob {digest} does not exist")))
+        Err(Fault::new(FailureCode::BlobMissing, alloc::format!("blob {digest} does not exist")))
     }
 
     fn read(&self, digest: &Digest, _: u64, _: &mut [u8]) -> Result<(), Fault> {
@@ -181,7 +180,7 @@ impl Blobs for NoBlobs {
     }
 
     fn put(&self, _: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        Err(Fault::new("blob-unwritable", "no blob store is available"))
+        Err(Fault::new(FailureCode::BlobUnwritable, "no blob store is available"))
     }
 }
 
@@ -283,12 +282,12 @@ pub trait Adapter: Sync + Send + Debug {
 
     /// Returns whether a failure with this code is the input's fault, so that it would recur on every agent. The job
     /// fails after the second such attempt. A task fails alone instead, once other agents have failed it too.
-    fn is_permanent(&self, _code: &str) -> bool {
+    fn is_permanent(&self, _code: FailureCode) -> bool {
         false
     }
 
     /// Says how to fix a permanent error or a [`Fault`], in words that suit every client. The log does not record it.
-    fn advice(&self, _code: &str) -> &'static str {
+    fn advice(&self, _code: FailureCode) -> &'static str {
         DEFAULT_ADVICE
     }
 

@@ -38,7 +38,7 @@ pub enum Command {
     /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
     Deliver { agent: AgentId, epoch: Epoch, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
-    ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: String, log: String },
+    ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, log: String },
 }
 
 /// The response to a command whose batch has been committed.

@@ -32,7 +32,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
             format!("the job needs up to {bytes} bytes of accumulator memory, {why}")
         }
         Failure::Effect(effect, failure) => of_effect(*effect, failure),
-        Failure::Permanent { shard, attempts, last } if last.code == Failure::HUB_MEMORY => {
+        Failure::Permanent { shard, attempts, last } if last.code == FailureCode::HubMemoryExceeded => {
             format!("checking shard {id}.{shard} exceeded the hub's memory limit {attempts} times{}", quote(": ", last))
         }
         Failure::Permanent { shard, attempts, last } => {

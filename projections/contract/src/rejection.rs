@@ -18,7 +18,7 @@ pub struct FieldFault {
 
 impl From<SpecFault> for FieldFault {
     fn from(f: SpecFault) -> Self {
-        FieldFault { pointer: f.pointer, code: f.code.into(), detail: f.detail, fix: f.fix }
+        FieldFault { pointer: f.pointer, code: f.code.name().into(), detail: f.detail, fix: f.fix }
     }
 }
 

@@ -104,7 +104,7 @@ fn reliable_agent_is_preferred() {
         let agent = fixture.agents[0];
         let shards = Runs::one(0);
         let cancel = fixture.hub.api_fact(JobCancelRequested { job, reason: None });
-        let failed = ShardReportedFailed { job, agent, epoch: 1, attempt: 1, shards, code: "crashed".into() };
+        let failed = ShardReportedFailed { job, agent, epoch: 1, attempt: 1, shards, code: FailureCode::Crashed };
         fixture.hub.batch(vec![failed.into(), cancel]).unwrap();
     });
 }

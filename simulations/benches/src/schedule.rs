@@ -366,7 +366,9 @@ impl Hub {
             }
             if self.delivery_count.is_multiple_of(FAILS_ONE_IN) {
                 self.tally.failed += shards.count();
-                facts.push(ShardReportedFailed { job, agent, epoch: 1, attempt, shards, code: "bench".into() }.into());
+                facts.push(
+                    ShardReportedFailed { job, agent, epoch: 1, attempt, shards, code: FailureCode::Killed }.into(),
+                );
                 continue;
             }
             let count = shards.count();

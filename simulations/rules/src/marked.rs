@@ -1,6 +1,6 @@
 //! A job kind whose results are marked as right or wrong. The hub ignores the marks; the result document counts them.
 
-use forge_event::ShardIndex;
+use forge_event::{FailureCode, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
@@ -60,7 +60,7 @@ impl Adapter for Marked {
 
     fn check_spec(&self, value: &Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let pointer = "/spec/shards".into();
-        let code = "out-of-range";
+        let code = FailureCode::OutOfRange;
         let fault = SpecFault { pointer, code, detail: "must be at least 1".into(), fix: None };
         let shards = shard_count(value).ok_or_else(|| vec![fault])?;
         Ok(CheckedSpec { spec: timed_spec(shards, shard_seconds(value)), inputs: Vec::new() })

@@ -1,7 +1,7 @@
 //! Computes a shard that reads and writes blobs, with the production kernel.
 
 use crate::blobs::{Access, TransferError, Transfers};
-use forge_event::{Digest, ShardReportedFailed};
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, Fault};
 use forge_protocol::BlobAccess;
@@ -20,11 +20,11 @@ pub(super) async fn run(
     mut transfers: Transfers,
     access: BlobAccess,
     payload: Vec<u8>,
-) -> Result<Vec<u8>, &'static str> {
+) -> Result<Vec<u8>, FailureCode> {
     let code = |error| match error {
-        TransferError::OverQuota => ShardReportedFailed::OVER_QUOTA,
-        TransferError::NotFound => "blob-missing",
-        TransferError::Denied | TransferError::Transient => "blob-denied",
+        TransferError::OverQuota => FailureCode::BlobQuotaExceeded,
+        TransferError::NotFound => FailureCode::BlobMissing,
+        TransferError::Denied | TransferError::Transient => FailureCode::BlobUnreachable,
     };
     let mut files = ShardFiles::default();
     for grant in access.read {
@@ -33,7 +33,7 @@ pub(super) async fn run(
     }
     let result = forge_kernels::blas::run(&payload, &mut files).map_err(|stop| match stop {
         Stop::Failed { code, .. } => code,
-        Stop::BadPayload | Stop::Cancelled => "bad-payload",
+        Stop::BadPayload | Stop::Cancelled => FailureCode::BadPayload,
     })?;
     let write = Access::Signed(access.write_query);
     for output in files.outputs.into_inner() {
@@ -45,7 +45,7 @@ pub(super) async fn run(
 impl ShardFiles {
     fn input(&self, digest: &Digest) -> Result<&[u8], Fault> {
         let input = self.inputs.get(digest).map(Vec::as_slice);
-        input.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard has no access to {digest}")))
+        input.ok_or_else(|| Fault::new(FailureCode::BlobNotGranted, format!("the shard has no access to {digest}")))
     }
 }
 
@@ -56,7 +56,9 @@ impl Blobs for ShardFiles {
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let part = self.input(digest)?.get(first as usize..first as usize + buffer.len());
-        buffer.copy_from_slice(part.ok_or_else(|| Fault::new("blob-unreadable", format!("{digest} is too short")))?);
+        buffer.copy_from_slice(
+            part.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, format!("{digest} is too short")))?,
+        );
         Ok(())
     }
 

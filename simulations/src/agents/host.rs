@@ -9,7 +9,7 @@ use crate::trace::Kind;
 use crate::work;
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_agent::session::{Host, ShardEvent};
-use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase, Resources};
+use forge_event::{AttemptStatus, DurationMs, FailureCode, LeaseId, Phase, Resources};
 use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ struct Shard {
     done_at: Option<Instant>,
     checkpoint_at: Option<Instant>,
     /// Set once a shard with blobs has had its time. Yields its result, or the code of its failure.
-    transferring: Option<BoxFuture<'static, Result<Vec<u8>, &'static str>>>,
+    transferring: Option<BoxFuture<'static, Result<Vec<u8>, FailureCode>>>,
 }
 
 pub(super) struct SimHost {
@@ -136,7 +136,7 @@ impl SimHost {
             let Assign { kind, payload, blobs, .. } = &shard.assign;
             let Some(access) = blobs.clone() else {
                 let lease = *lease;
-                let result = work::compute(kind, payload).ok_or("bad-payload");
+                let result = work::compute(kind, payload).ok_or(FailureCode::BadPayload);
                 return Some(self.finish(lease, result));
             };
             let SimAgent { number, cluster, network, trace, rng, .. } = &mut self.agent;
@@ -149,12 +149,12 @@ impl SimHost {
         None
     }
 
-    fn finish(&mut self, lease: LeaseId, result: Result<Vec<u8>, &'static str>) -> ShardEvent {
+    fn finish(&mut self, lease: LeaseId, result: Result<Vec<u8>, FailureCode>) -> ShardEvent {
         self.stop(lease);
         self.start_waiting();
         let outcome = match result {
             Ok(honest) => AttemptOutcome::of(self.agent.behaviour.result(honest, &mut self.agent.rng)),
-            Err(code) => AttemptOutcome::Failed { code: code.into(), detail: String::new() },
+            Err(code) => AttemptOutcome::Failed { code, detail: String::new() },
         };
         ShardEvent::Ended(lease, outcome)
     }
@@ -173,10 +173,7 @@ impl Host for SimHost {
         let job = assign.lease.job.0;
         let too_little = 1..crate::plan::AGENT_MEMORY_BYTES / 4;
         if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {
-            return Some(AttemptOutcome::Failed {
-                code: forge_event::ShardReportedFailed::OUT_OF_MEMORY.into(),
-                detail: String::new(),
-            });
+            return Some(AttemptOutcome::Failed { code: FailureCode::OutOfMemory, detail: String::new() });
         }
         let agent = self.agent.number;
         let start_number = self.start_number;
@@ -184,7 +181,7 @@ impl Host for SimHost {
         self.observe(&Observation::Computed { agent, start_number, lease });
         self.agent.trace.note(Kind::Computed, agent, lease.job.0, &lease.shard.to_le_bytes());
         if let Err(error) = self.queue.push(assign) {
-            return Some(AttemptOutcome::Failed { code: "agent-too-small".into(), detail: error.to_string() });
+            return Some(AttemptOutcome::Failed { code: FailureCode::AgentTooSmall, detail: error.to_string() });
         }
         self.start_waiting();
         None

@@ -6,7 +6,13 @@ use forge_event::*;
 use forge_projections::genesis::PROJECT;
 
 /// Failures that only the hub can be blamed for, given what clients submit.
-const HUB_FAILURES: [&str; 5] = ["blob-lost", "blob-missing", "blob-not-granted", "wrong-output", "effect-panicked"];
+const HUB_FAILURES: [FailureCode; 5] = [
+    FailureCode::BlobLost,
+    FailureCode::BlobMissing,
+    FailureCode::BlobNotGranted,
+    FailureCode::WrongOutput,
+    FailureCode::EffectPanicked,
+];
 
 #[derive(Default)]
 pub struct OpenJobsKeepTheirBlobs(Holds);
@@ -23,7 +29,7 @@ impl Invariant for OpenJobsKeepTheirBlobs {
             self.0.apply(index, event);
             let is_valid = match event {
                 Event::JobFailed(e) => !HUB_FAILURES.contains(&e.failure.code()),
-                Event::ShardReportedFailed(e) => !HUB_FAILURES.contains(&e.code.as_str()),
+                Event::ShardReportedFailed(e) => !HUB_FAILURES.contains(&e.code),
                 Event::BlobDeleted(e) => self.0.of_open_jobs().all(|(_, digest)| digest != e.digest),
                 _ => true,
             };

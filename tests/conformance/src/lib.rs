@@ -6,7 +6,7 @@ mod memory_blobs;
 pub use memory_blobs::MemoryBlobs;
 
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{
     Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer, Reliance,
@@ -168,12 +168,12 @@ impl TestJob<'_> {
     ///
     /// # Errors
     /// Returns the code and detail of the first fault.
-    pub fn job(&self, shard_cells: Option<u64>, checked: bool) -> Result<Vec<u8>, (&'static str, String)> {
+    pub fn job(&self, shard_cells: Option<u64>, checked: bool) -> Result<Vec<u8>, (FailureCode, String)> {
         let mode = if checked { RunMode::WithChecks } else { RunMode::Plain };
         self.run_job(shard_cells, mode).map(|job| job.document)
     }
 
-    fn run_job(&self, shard_cells: Option<u64>, mode: RunMode) -> Result<FinishedJob, (&'static str, String)> {
+    fn run_job(&self, shard_cells: Option<u64>, mode: RunMode) -> Result<FinishedJob, (FailureCode, String)> {
         let fault = |f: Fault| (f.code, f.detail);
         let checked = self.adapter.check_spec(&self.spec, shard_cells).expect("the test spec is valid");
         self.adapter.check_inputs(&checked.spec, self.blobs).expect("the test inputs are valid");
@@ -215,7 +215,7 @@ impl TestJob<'_> {
         Ok(FinishedJob { document, cost, resumable: done.iter().any(is_resumable) })
     }
 
-    fn stage(&self, spec: &[u8], plan: Plan, mode: RunMode) -> Result<StageRun, (&'static str, String)> {
+    fn stage(&self, spec: &[u8], plan: Plan, mode: RunMode) -> Result<StageRun, (FailureCode, String)> {
         let checked = mode == RunMode::WithChecks;
         let resources = self.adapter.shard_resources(spec, &plan);
         let mut results = Vec::new();

@@ -1,6 +1,6 @@
 //! An in-memory blob store.
 
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,14 +30,15 @@ impl MemoryBlobs {
 impl Blobs for MemoryBlobs {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
         let found = self.0.borrow().get(digest).map(|b| b.len() as u64);
-        found.ok_or_else(|| Fault::new("blob-missing", format!("blob {digest} not found")))
+        found.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("blob {digest} not found")))
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         self.bytes(digest)?;
         let blobs = self.0.borrow();
         let part = blobs.get(digest).and_then(|b| b.get(first as usize..)?.get(..buffer.len()));
-        let part = part.ok_or_else(|| Fault::new("blob-unreadable", format!("read past the end of blob {digest}")))?;
+        let part =
+            part.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, format!("read past the end of blob {digest}")))?;
         buffer.copy_from_slice(part);
         Ok(())
     }

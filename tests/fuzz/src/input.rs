@@ -1,7 +1,7 @@
 //! Presents the fuzzer's bytes to the adapters as a blob.
 
 use forge_adapters::Registry;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Adapters, Blobs, Fault, JobProgress, MemoryCause, PlanHints};
 use serde_json::Value;
 use std::cell::Cell;
@@ -57,7 +57,7 @@ impl Input<'_> {
             TRACKS => Ok(include_bytes!("../corpus/cat_model_tables/tracks.csv")),
             EXPOSURE => Ok(include_bytes!("../corpus/cat_model_tables/exposure.csv")),
             FIELD => Ok(include_bytes!("../corpus/array_headers/field.npy")),
-            _ => Err(Fault::new("blob-missing", "no such blob")),
+            _ => Err(Fault::new(FailureCode::BlobMissing, "no such blob")),
         }
     }
 }
@@ -69,7 +69,7 @@ impl Blobs for Input<'_> {
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let part = self.blob(digest)?.get(first as usize..).and_then(|rest| rest.get(..buffer.len()));
-        buffer.copy_from_slice(part.ok_or_else(|| Fault::new("blob-unreadable", "read past the end"))?);
+        buffer.copy_from_slice(part.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "read past the end"))?);
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl Blobs for Input<'_> {
 
     fn reserve(&self, bytes: u64, _: MemoryCause) -> Result<(), Fault> {
         if bytes > RESERVED_BYTES_MAX {
-            return Err(Fault::new("out-of-memory", "the reservation exceeds the budget"));
+            return Err(Fault::new(FailureCode::OutOfMemory, "the reservation exceeds the budget"));
         }
         self.reserved_bytes.update(|reserved| reserved.max(bytes));
         Ok(())

@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::any::Any;
-use forge_event::{Digest, Resources};
+use forge_event::{Digest, FailureCode, Resources};
 use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
 /// Why a shard stopped without a result.
@@ -13,15 +13,12 @@ pub enum Stop {
     Cancelled,
     /// The payload cannot be decoded.
     BadPayload,
-    /// The shard failed, with a kebab-case code and a message.
-    Failed { code: &'static str, detail: String },
+    /// The shard failed, with a code and a message.
+    Failed { code: FailureCode, detail: String },
 }
 
 impl Stop {
-    /// The code of a [`Fault`] that stands for [`Stop::Cancelled`].
-    pub const CANCELLED: &str = "cancelled";
-
-    pub fn failed(code: &'static str, detail: impl Into<String>) -> Stop {
+    pub fn failed(code: FailureCode, detail: impl Into<String>) -> Stop {
         Stop::Failed { code, detail: detail.into() }
     }
 }
@@ -29,7 +26,7 @@ impl Stop {
 impl<F: Into<Fault>> From<F> for Stop {
     fn from(fault: F) -> Stop {
         let Fault { code, detail, .. } = fault.into();
-        if code == Stop::CANCELLED { Stop::Cancelled } else { Stop::Failed { code, detail } }
+        if code == FailureCode::Cancelled { Stop::Cancelled } else { Stop::Failed { code, detail } }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The first and the last bytes that a task has printed.
 
 use crate::machine::disk;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 use forge_protocol::log::{LogPart, Stream, part_at};
 use std::fs::{self, File};
@@ -87,7 +88,7 @@ impl Log {
         while !bytes.is_empty() {
             let (position, count) = self.locate(state.written, bytes.len());
             let written = state.write_at(&bytes[..count], position, &self.folder);
-            written.map_err(|error| disk::fault("scratch-unwritable", "the task's log", &error))?;
+            written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the task's log", &error))?;
             state.written += count as u64;
             bytes = &bytes[count..];
         }
@@ -106,7 +107,7 @@ impl Log {
         while filled < bytes.len() {
             let (position, count) = self.locate(range.start + filled as u64, bytes.len() - filled);
             let read = state.read_at(&mut bytes[filled..filled + count], position);
-            read.map_err(|error| Fault::new("scratch-unreadable", format!("the task's log: {error}")))?;
+            read.map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("the task's log: {error}")))?;
             filled += count;
         }
         Ok(LogPart { offset: range.start, bytes, written: state.written })

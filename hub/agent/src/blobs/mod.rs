@@ -15,8 +15,7 @@ use crate::machine::disk;
 use cache::{Cache, Entry, User};
 pub(crate) use fetch::Prefetched;
 pub(crate) use forge_client::Upload;
-use forge_event::{Digest, JobId, ProjectId};
-use forge_kernels::host::Stop;
+use forge_event::{Digest, FailureCode, JobId, ProjectId};
 use forge_projections::adapter::{self, Fault};
 use forge_protocol::CachedBlobs;
 use forge_protocol::message::{BlobAccess, BlobGrant};
@@ -196,17 +195,17 @@ impl ShardBlobs {
     /// Uploads what a task has written, and keeps trying for as long as the task has its lease.
     ///
     /// # Errors
-    /// A permanent refusal, or [`Stop::CANCELLED`].
+    /// A permanent refusal, or [`FailureCode::Cancelled`].
     pub(crate) fn deliver(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
         // An empty slice refers to no blob.
         while upload.bytes() > 0
             && let Err(fault) = self.upload(digest, upload)
         {
-            if fault.code != transfer::UNREACHABLE {
+            if fault.code != FailureCode::BlobUnreachable {
                 return Err(fault);
             }
             if self.has_lost_lease.load(Ordering::Relaxed) {
-                return Err(Fault::new(Stop::CANCELLED, fault.detail));
+                return Err(Fault::new(FailureCode::Cancelled, fault.detail));
             }
             tracing::warn!(%digest, "cannot deliver a result, will keep trying: {}", fault.detail);
             self.block_on(async {
@@ -240,7 +239,7 @@ impl ShardBlobs {
         if let Some(grant) = self.access().read.iter().find(|grant| grant.digest == *digest) {
             return Ok(grant.clone());
         }
-        let not_granted = || Fault::new("blob-not-granted", format!("the shard has no access to {digest}"));
+        let not_granted = || Fault::new(FailureCode::BlobNotGranted, format!("the shard has no access to {digest}"));
         let query = self.access().read_query.clone().ok_or_else(not_granted)?;
         let bytes = match self.blobs.cache.bytes(digest) {
             Some(bytes) => bytes,
@@ -254,7 +253,7 @@ impl ShardBlobs {
     }
 
     pub(crate) fn check_cancelled(&self) -> Result<(), Fault> {
-        if self.is_cancelled() { Err(Fault::new(Stop::CANCELLED, "the shard was cancelled")) } else { Ok(()) }
+        if self.is_cancelled() { Err(Fault::new(FailureCode::Cancelled, "the shard was cancelled")) } else { Ok(()) }
     }
 
     /// Runs a transfer until it ends or the shard is cancelled.
@@ -303,7 +302,7 @@ impl ShardBlobs {
     async fn download(&self, grant: &BlobGrant, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
         if range.end > entry.bytes {
             let detail = format!("blob {} has {} bytes, not {}", entry.digest, entry.bytes, range.end);
-            return Err(Fault::new("blob-unreadable", detail));
+            return Err(Fault::new(FailureCode::BlobUnreadable, detail));
         }
         while entry.next_download(&range).is_some() {
             // Whoever waits here finds the blocks that were downloaded in the meantime.
@@ -331,7 +330,8 @@ impl ShardBlobs {
 
     /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
     pub(crate) fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
-        let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the scratch directory", &error);
+        let unwritable =
+            |error: io::Error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error);
         fs::create_dir_all(self.scratch_folder()).map_err(unwritable)?;
         let mut file = tempfile::tempfile_in(self.scratch_folder()).map_err(unwritable)?;
         let mut hasher = blake3::Hasher::new();
@@ -376,5 +376,5 @@ impl adapter::Blobs for ShardBlobs {
 }
 
 fn disk_error(error: io::Error) -> Fault {
-    disk::fault("agent-disk", "blob cache", &error)
+    disk::fault(FailureCode::AgentDisk, "blob cache", &error)
 }

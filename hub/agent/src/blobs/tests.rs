@@ -4,6 +4,7 @@ use super::cache::{CHUNK_BYTES, WHOLE_BYTES_MAX};
 use super::*;
 use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
+use forge_kernels::host::Stop;
 use forge_projections::adapter::Blobs as _;
 use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::blocks::BlockHasher;
@@ -201,7 +202,7 @@ fn only_the_blocks_that_are_read_or_linked_are_downloaded() {
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * CHUNK_BYTES / 2, false));
     rig.read(0, 0..LARGE_BYTES).expect("read the rest");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
-    assert_eq!(rig.read(0, LARGE_BYTES..LARGE_BYTES + 1).map_err(|fault| fault.code), Err("blob-unreadable"));
+    assert_eq!(rig.read(0, LARGE_BYTES..LARGE_BYTES + 1).map_err(|fault| fault.code), Err(FailureCode::BlobUnreadable));
 }
 
 #[test]

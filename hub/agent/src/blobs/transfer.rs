@@ -3,7 +3,7 @@
 use crate::machine::disk;
 use forge_api::Code;
 use forge_client::{Client, Config, Error, Sink, Timeouts, Upload, UploadOptions};
-use forge_event::{Digest, ShardReportedFailed};
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Fault;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
 use forge_protocol::message::{BlobAccess, BlobGrant};
@@ -19,9 +19,6 @@ use tokio::sync::OnceCell;
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of cached clients. Shards from earlier sessions may list other nodes.
 const CLIENTS_MAX: usize = 4;
-
-/// The code of a transfer that no node completed, and that may work later.
-pub const UNREACHABLE: &str = "blob-unreachable";
 
 /// The HTTP clients of an agent.
 #[derive(Default)]
@@ -77,7 +74,9 @@ impl Transfers {
     pub async fn size(&self, access: &BlobAccess, digest: Digest, query: &str) -> Result<u64, Fault> {
         let found = async { self.client(access)?.stat(&format!("/v1/blobs/{digest}?{query}"), digest).await };
         let found = found.await.map_err(|error| fault(&format!("blob {digest}"), error))?;
-        found.map(|blob| blob.bytes).ok_or_else(|| Fault::new(UNREACHABLE, format!("blob {digest}: not found")))
+        found
+            .map(|blob| blob.bytes)
+            .ok_or_else(|| Fault::new(FailureCode::BlobUnreachable, format!("blob {digest}: not found")))
     }
 
     /// Writes whole blocks of a blob to the same offset in `file`, and verifies them. `hashes` caches those of all blocks.
@@ -150,20 +149,20 @@ async fn block_hashes(client: &Client, grant: &BlobGrant) -> Result<Vec<BlockHas
 
 /// Returns whether an upload failed because it exceeds a limit, as it would on any agent.
 pub fn is_refusal(fault: &Fault) -> bool {
-    matches!(fault.code, ShardReportedFailed::OVER_QUOTA | "output-too-large")
+    matches!(fault.code, FailureCode::BlobQuotaExceeded | FailureCode::OutputTooLarge)
 }
 
 fn fault(what: &str, error: Error) -> Fault {
     let problem = match error {
         Error::Problem(problem) => problem,
-        Error::File { error, .. } => return disk::fault("agent-disk", what, &error),
-        other => return Fault::new(UNREACHABLE, format!("{what}: {other}")),
+        Error::File { error, .. } => return disk::fault(FailureCode::AgentDisk, what, &error),
+        other => return Fault::new(FailureCode::BlobUnreachable, format!("{what}: {other}")),
     };
     let code = match problem.code {
-        Code::BlobLost => return Fault::new("blob-lost", problem.detail),
-        Code::QuotaExceeded => ShardReportedFailed::OVER_QUOTA,
-        Code::PayloadTooLarge => "output-too-large",
-        _ => UNREACHABLE,
+        Code::BlobLost => return Fault::new(FailureCode::BlobLost, problem.detail),
+        Code::QuotaExceeded => FailureCode::BlobQuotaExceeded,
+        Code::PayloadTooLarge => FailureCode::OutputTooLarge,
+        _ => FailureCode::BlobUnreachable,
     };
     Fault::new(code, format!("{what}: {}", problem.detail))
 }

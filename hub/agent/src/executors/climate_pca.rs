@@ -8,7 +8,7 @@ use forge_adapters::climate_pca::source::Source;
 use forge_adapters::climate_pca::spec::Selection;
 use forge_adapters::climate_pca::stage::Input;
 use forge_adapters::encoding::decode;
-use forge_event::{Digest, ShardReportedFailed};
+use forge_event::{Digest, FailureCode};
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
 use std::time::Duration;
@@ -71,8 +71,8 @@ fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
     match serde_json::from_str::<Answer>(&scratch.head(STDOUT, MESSAGE_BYTES_MAX)) {
         Ok(Ok(())) => Ok(()),
         Ok(Err((code, detail))) => {
-            let mut known = FILE_FAULTS.into_iter().chain([ShardReportedFailed::DISK_FULL]);
-            Err(Stop::failed(known.find(|known| *known == code).unwrap_or("scratch-unwritable"), detail))
+            let mut known = FILE_FAULTS.into_iter().chain([FailureCode::AgentDiskFull]);
+            Err(Stop::failed(known.find(|known| *known == code).unwrap_or(FailureCode::ScratchUnwritable), detail))
         }
         Err(_) => Err(unreadable(format!("the reader panicked: {}", scratch.head(LOG, MESSAGE_BYTES_MAX))).into()),
     }

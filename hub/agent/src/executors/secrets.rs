@@ -1,8 +1,8 @@
 //! The secrets that an agent's owner provides for tasks. The hub learns only their names.
 
 use crate::attempt::Attempt;
-use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::{CommandConsent, FailureCode};
 use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,8 +47,12 @@ impl Secrets {
     /// Returns the secrets with these names for the project of an attempt, as environment variables.
     pub(crate) fn select(&self, names: &[String], attempt: &Attempt) -> Result<Vec<(String, String)>, Stop> {
         let find = |name: &String| {
-            let missing =
-                || Stop::failed("secret-not-provided", format!("this agent has no secret `{name}` for the project"));
+            let missing = || {
+                Stop::failed(
+                    FailureCode::SecretNotProvided,
+                    format!("this agent has no secret `{name}` for the project"),
+                )
+            };
             Ok((name.clone(), offered(&self.0, name, attempt).ok_or_else(missing)?.clone()))
         };
         names.iter().map(find).collect()

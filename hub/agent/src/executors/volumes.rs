@@ -4,6 +4,7 @@ use super::secrets::{offered, split_project};
 use crate::attempt::Attempt;
 use crate::runner::{Mount, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
+use forge_event::FailureCode;
 use forge_event::limits::WORDS_MAX;
 use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
@@ -66,8 +67,12 @@ impl Volumes {
     pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<(String, Mount)>, Stop> {
         let find = |wanted: &String| {
             let mount = offered(&self.0, wanted, attempt).filter(|mount| Path::new(&mount.source).is_dir());
-            let missing =
-                || Stop::failed("volume-not-provided", format!("the volume `{wanted}` is not available on this agent"));
+            let missing = || {
+                Stop::failed(
+                    FailureCode::VolumeNotProvided,
+                    format!("the volume `{wanted}` is not available on this agent"),
+                )
+            };
             Ok((wanted.trim_end_matches(WRITABLE).into(), mount.ok_or_else(missing)?.clone()))
         };
         wanted.iter().map(find).collect()

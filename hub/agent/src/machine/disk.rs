@@ -1,6 +1,6 @@
 //! Disk helpers. A full disk is the agent's problem rather than the shard's, and is reported with its own code.
 
-use forge_event::ShardReportedFailed;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -15,7 +15,7 @@ const COPY_BYTES: u64 = 1 << 20;
 const FULL_BYTES: u64 = 64 << 10;
 
 /// Converts an I/O error into a shard failure: `agent-disk-full` if the disk is full, and `code` otherwise.
-pub(crate) fn fault(code: &'static str, what: &str, error: &io::Error) -> Fault {
+pub(crate) fn fault(code: FailureCode, what: &str, error: &io::Error) -> Fault {
     if is_disk_full(error) {
         full_fault(&format!("{what}: {error}"))
     } else {
@@ -25,7 +25,7 @@ pub(crate) fn fault(code: &'static str, what: &str, error: &io::Error) -> Fault 
 
 /// The shard failure for a full disk. The hub retries the shard later or on another agent.
 pub(crate) fn full_fault(detail: &str) -> Fault {
-    Fault::new(ShardReportedFailed::DISK_FULL, format!("the agent's disk is full: {detail}"))
+    Fault::new(FailureCode::AgentDiskFull, format!("the agent's disk is full: {detail}"))
 }
 
 /// Whether the disk is full or the user's quota is exceeded.
@@ -84,10 +84,16 @@ mod tests {
 
     #[test]
     fn full_disk_has_its_own_code() {
-        let code = |error: io::Error| fault("agent-disk", "writing", &error).code;
-        assert_eq!(code(io::Error::from_raw_os_error(rustix::io::Errno::NOSPC.raw_os_error())), "agent-disk-full");
-        assert_eq!(code(io::Error::from_raw_os_error(rustix::io::Errno::DQUOT.raw_os_error())), "agent-disk-full");
-        assert_eq!(code(io::ErrorKind::PermissionDenied.into()), "agent-disk");
+        let code = |error: io::Error| fault(FailureCode::AgentDisk, "writing", &error).code;
+        assert_eq!(
+            code(io::Error::from_raw_os_error(rustix::io::Errno::NOSPC.raw_os_error())),
+            FailureCode::AgentDiskFull
+        );
+        assert_eq!(
+            code(io::Error::from_raw_os_error(rustix::io::Errno::DQUOT.raw_os_error())),
+            FailureCode::AgentDiskFull
+        );
+        assert_eq!(code(io::ErrorKind::PermissionDenied.into()), FailureCode::AgentDisk);
     }
 
     #[test]

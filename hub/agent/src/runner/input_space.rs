@@ -3,6 +3,7 @@
 use super::usage::ENTRY_BYTES;
 use crate::machine::disk;
 use forge_adapters::command::InputFile;
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +41,7 @@ impl InputSpace {
         }
         let detail =
             format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space");
-        Err(Stop::failed("inputs-too-large", detail))
+        Err(Stop::failed(FailureCode::InputsTooLarge, detail))
     }
 
     /// Reserves the space for a copy of an input.

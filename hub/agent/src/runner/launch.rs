@@ -5,7 +5,7 @@ use super::process::{Runner, killed, unavailable};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
 use super::scratch::Scratch;
-use forge_event::Resources;
+use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
 use rustix::process::Signal;
 use std::io;
@@ -111,21 +111,24 @@ fn outcome(end: End, action: &Action, limits: Limits) -> Result<i32, Stop> {
     let mebibytes = |limit: Option<u64>| limit.unwrap_or_default().div_ceil(1 << 20);
     let (code, detail) = match end {
         End::Exited(code) => return Ok(code),
-        End::MemoryExceeded => {
-            ("out-of-memory", format!("{name} exceeded its memory limit of {} MiB", mebibytes(limits.memory_bytes)))
-        }
+        End::MemoryExceeded => (
+            FailureCode::OutOfMemory,
+            format!("{name} exceeded its memory limit of {} MiB", mebibytes(limits.memory_bytes)),
+        ),
         End::ScratchExceeded => {
             let limit = mebibytes(limits.scratch_bytes);
-            ("scratch-limit", format!("{name} exceeded its limit of {limit} MiB of scratch space"))
+            (FailureCode::ScratchLimit, format!("{name} exceeded its limit of {limit} MiB of scratch space"))
         }
-        End::TimeExceeded => ("time-limit", format!("{name} exceeded its time limit of {} s", limits.time.as_secs())),
+        End::TimeExceeded => {
+            (FailureCode::TimeLimit, format!("{name} exceeded its time limit of {} s", limits.time.as_secs()))
+        }
         End::NotExecuted(errno) => {
             let path = if let Action::Exec(program) = action { &program.path } else { name };
             let error = io::Error::from_raw_os_error(errno);
             return Err(unavailable(format!("cannot run {path} as the sandbox's user: {error}")));
         }
         End::Signalled(signal) => match CRASHES.iter().find(|(crash, _)| crash.as_raw() == signal) {
-            Some((_, signal)) => ("crashed", format!("{name} crashed with {signal}")),
+            Some((_, signal)) => (FailureCode::Crashed, format!("{name} crashed with {signal}")),
             None => return Err(killed(name, signal)),
         },
     };

@@ -49,6 +49,7 @@ pub(crate) use usage::disk_bytes;
 pub(crate) use worker::{Halt, Worker};
 pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
 
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -84,7 +85,8 @@ pub fn use_program(path: impl Into<PathBuf>) {
 /// Fails with `sandbox-unavailable` if no level works.
 pub fn sandbox(folder: &Path) -> Result<&'static Sandbox, Stop> {
     static SANDBOX: OnceLock<Result<Sandbox, String>> = OnceLock::new();
-    let unavailable = |reason: &str| Stop::failed("sandbox-unavailable", format!("the agent has no sandbox: {reason}"));
+    let unavailable =
+        |reason: &str| Stop::failed(FailureCode::SandboxUnavailable, format!("the agent has no sandbox: {reason}"));
     let program = PROGRAM.get().ok_or_else(|| unavailable("its program does not call `forge_agent::runner::init`"))?;
     SANDBOX.get_or_init(|| probe(program, folder)).as_ref().map_err(|reason| unavailable(reason))
 }

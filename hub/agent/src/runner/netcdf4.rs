@@ -11,6 +11,7 @@ use forge_adapters::climate_pca::source::{Dataset, Source};
 use forge_adapters::encoding::encode;
 use forge_adapters::faults::FileFault;
 use forge_adapters::number::Number;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 use hdf5_reader::{FilterRegistry, Hdf5File};
 use netcdf_reader::{
@@ -42,18 +43,18 @@ const CHUNK_BYTES_MAX: usize = 256 << 20;
 const ZSTANDARD: u16 = 32015;
 
 /// What the reader prints, as JSON: the code and detail of a failure, if any.
-pub type Answer = Result<(), (String, String)>;
+pub type Answer = Result<(), (FailureCode, String)>;
 
 /// Builds the error for a file that the library cannot read.
 pub fn unreadable(why: impl Display) -> FileFault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
     let fix = "if `ncdump` can read the file, rewrite it with `nccopy -d 1`";
-    FileFault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"), fix)
+    FileFault::new(FailureCode::NetcdfUnreadable, format!("failed to read the NetCDF-4 file: {why}"), fix)
 }
 
 /// Runs in the scratch directory, prints an [`Answer`] and returns the exit code.
 pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
-    let answer: Answer = extract(variable, first).map_err(|fault| (fault.code.into(), fault.detail));
+    let answer: Answer = extract(variable, first).map_err(|fault| (fault.code, fault.detail));
     let answer = serde_json::to_string(&answer).expect("an answer is JSON");
     i32::from(writeln!(io::stdout(), "{answer}").is_err())
 }
@@ -66,7 +67,7 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     let end = source.member.samples.min(first + slab_samples(&file.header, &source));
     let slab = source.read(&file, first..end).map_err(with_fix)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
-    written.map_err(|error| disk::fault("scratch-unwritable", "the scratch directory", &error))
+    written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
 }
 
 /// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.

@@ -2,6 +2,7 @@
 
 use super::SUPERVISE;
 use super::message::{self, NOBODY, Order, Profile, Ready, Report, Status};
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
@@ -221,17 +222,17 @@ impl Drop for Runner {
 }
 
 pub fn unavailable(reason: String) -> Stop {
-    Stop::failed("sandbox-unavailable", reason)
+    Stop::failed(FailureCode::SandboxUnavailable, reason)
 }
 
 /// Returns the failure of a task that was ended by a signal from outside its sandbox.
 pub(crate) fn killed(name: &str, signal: i32) -> Stop {
     if signal != Signal::KILL.as_raw() {
-        return Stop::failed("killed", format!("{name} was terminated by signal {signal}"));
+        return Stop::failed(FailureCode::Killed, format!("{name} was terminated by signal {signal}"));
     }
     let detail =
         format!("{name} was killed by SIGKILL while within its limits; the agent's machine may have run out of memory");
-    Stop::failed("killed", detail)
+    Stop::failed(FailureCode::Killed, detail)
 }
 
 pub fn lost(error: io::Error) -> Stop {

@@ -6,7 +6,7 @@ use super::message::WORK;
 use super::tree;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::{self, split};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::Fault;
 use rustix::fs::{Mode, OFlags};
@@ -190,7 +190,7 @@ impl Scratch {
         let limit = self.read_bytes_max;
         if bytes > limit {
             let detail = format!("`{name}` is {bytes} bytes long, which exceeds the shard's read limit of {limit}");
-            return Err(Fault::new("out-of-memory", detail));
+            return Err(Fault::new(FailureCode::OutOfMemory, detail));
         }
         let mut contents = vec![0; bytes as usize];
         self.open(name)?.read_exact_at(&mut contents, range.start).map_err(|e| unreadable(name, e))?;
@@ -243,9 +243,9 @@ fn copy(digest: &Digest, range: Range<u64>, file: &File, host: &mut dyn Host) ->
 }
 
 pub(super) fn unwritable(error: io::Error) -> Stop {
-    disk::fault("scratch-unwritable", "the scratch directory", &error).into()
+    disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error).into()
 }
 
 fn unreadable(name: &str, error: io::Error) -> Fault {
-    Fault::new("scratch-unreadable", format!("{name}: {error}"))
+    Fault::new(FailureCode::ScratchUnreadable, format!("{name}: {error}"))
 }

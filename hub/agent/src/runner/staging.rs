@@ -4,6 +4,7 @@ use super::scratch::unwritable;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::split;
 use forge_adapters::command::{EntryKind, TreeEntry};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -60,8 +61,9 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     if let Some((blobs, stored)) = ShardBlobs::of(host).zip(entry.stored()) {
         blobs.distrust(&stored.digest)?;
     }
-    try_copy(entry, path, has_write_bit, host)?
-        .ok_or_else(|| Stop::failed("input-mismatch", format!("the input `{}` does not match its digest", entry.path)))
+    try_copy(entry, path, has_write_bit, host)?.ok_or_else(|| {
+        Stop::failed(FailureCode::InputMismatch, format!("the input `{}` does not match its digest", entry.path))
+    })
 }
 
 fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {

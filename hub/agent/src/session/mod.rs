@@ -449,7 +449,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 frame::encode(&AgentToHub::Result { digest: *digest, bytes: bytes.clone() })
             }
             Some(AttemptOutcome::Failed { code, detail }) => {
-                frame::encode(&AgentToHub::Failed { code: code.clone(), detail: detail.clone() })
+                frame::encode(&AgentToHub::Failed { code: code.name().into(), detail: detail.clone() })
             }
             None => return,
         };

@@ -64,9 +64,9 @@ impl FailureLog {
     pub fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
         match outcome {
             AttemptOutcome::Failed { code, detail } if self.0.allows(FAILURES_LOGGED_MAX, Instant::now()) => {
-                tracing::warn!(%lease, code, detail, "shard failed");
+                tracing::warn!(%lease, %code, detail, "shard failed");
             }
-            AttemptOutcome::Failed { code, detail } => tracing::debug!(%lease, code, detail, "shard failed"),
+            AttemptOutcome::Failed { code, detail } => tracing::debug!(%lease, %code, detail, "shard failed"),
             AttemptOutcome::Result { .. } => {}
         }
     }

@@ -14,9 +14,9 @@ use crate::executors::Registry;
 use crate::session::ShardEvent;
 use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, Resources, ShardReportedFailed};
+use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, Resources};
 use forge_kernels::host::Stop;
-use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, PRESENTED_MAX};
+use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, RunQueue};
 use host::{Checkpoints, ShardHost};
@@ -124,7 +124,7 @@ impl Work {
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
-            return Some(outcome(Err(Stop::failed("unknown-kind", detail))));
+            return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
         };
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
@@ -139,7 +139,7 @@ impl Work {
         let hand_back_at = assign.hand_back_after.and_then(|time| now.checked_add(Duration::from_millis(time.0)));
         let is_task = assign.task.is_some() || hand_back_at.is_some();
         if let Err(error) = self.queue.push(assign) {
-            return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
+            return Some(outcome(Err(Stop::failed(FailureCode::AgentTooSmall, error.to_string()))));
         }
         self.waiting_tasks.extend(is_task.then_some((lease, (now, hand_back_at))));
         self.prefetches.extend(prefetch.map(|prefetch| (lease, prefetch)));
@@ -346,22 +346,23 @@ impl Drop for Work {
 }
 
 fn handed_back(why: &str) -> AttemptOutcome {
-    outcome(Err(Stop::failed(ShardReportedFailed::NOT_STARTED_IN_TIME, why)))
+    outcome(Err(Stop::failed(FailureCode::NotStartedInTime, why)))
 }
 
 /// Converts an executor's result into the outcome reported to the hub.
 fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
-    let failed = |code: &str, mut detail: String| {
+    let failed = |code: FailureCode, mut detail: String| {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        AttemptOutcome::Failed { code: code.chars().filter(char::is_ascii).take(CODE_BYTES_MAX).collect(), detail }
+        AttemptOutcome::Failed { code, detail }
     };
     match result {
-        Ok(bytes) if bytes.len() > forge_event::limits::INLINE_BYTES_MAX => {
-            failed("too-large-inline", format!("result of {} bytes exceeds the 64 KiB inline limit", bytes.len()))
-        }
+        Ok(bytes) if bytes.len() > forge_event::limits::INLINE_BYTES_MAX => failed(
+            FailureCode::TooLargeInline,
+            format!("result of {} bytes exceeds the 64 KiB inline limit", bytes.len()),
+        ),
         Ok(bytes) => AttemptOutcome::of(bytes),
-        Err(Stop::Cancelled) => failed("cancelled", "the shard was cancelled".into()),
-        Err(Stop::BadPayload) => failed("bad-payload", "this agent cannot decode the payload".into()),
+        Err(Stop::Cancelled) => failed(FailureCode::Cancelled, "the shard was cancelled".into()),
+        Err(Stop::BadPayload) => failed(FailureCode::BadPayload, "this agent cannot decode the payload".into()),
         Err(Stop::Failed { code, detail }) => failed(code, detail),
     }
 }

@@ -4,7 +4,7 @@ use super::host::ShardHost;
 use super::packs::{self, Finished, Member};
 use super::report::Report;
 use crate::executors::{Executor, Registry};
-use forge_event::{JobId, LeaseId, ShardReportedFailed};
+use forge_event::{FailureCode, JobId, LeaseId};
 use forge_kernels::host::Stop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -121,7 +121,7 @@ fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) ->
 /// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free slot, and
 /// the hub would keep sending it shards.
 fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
-    if !matches!(result, Err(Stop::Failed { code: ShardReportedFailed::DISK_FULL, .. })) {
+    if !matches!(result, Err(Stop::Failed { code: FailureCode::AgentDiskFull, .. })) {
         return disk_full_count.store(0, Ordering::Relaxed);
     }
     let Some(earlier) = disk_full_count.fetch_add(1, Ordering::Relaxed).checked_sub(1) else { return };
@@ -140,5 +140,5 @@ fn run(shard: &ReadyShard) -> Result<Vec<u8>, Stop> {
             Err(_) => tracing::error!(lease = %shard.lease, kind = shard.executor.kind(), "an executor panicked"),
         }
     }
-    Err(Stop::failed("panicked", "the executor panicked twice"))
+    Err(Stop::failed(FailureCode::Panicked, "the executor panicked twice"))
 }

@@ -32,11 +32,11 @@ fn exceeded_limit_is_doubled_in_each_readers_terms() {
 
 #[test]
 fn storage_failure_is_retried_but_bad_input_is_not() {
-    let retry = |code: &str| {
-        let last = Diagnostic { code: code.into(), text: String::new() };
+    let retry = |code: FailureCode| {
+        let last = Diagnostic { code, text: String::new() };
         first_step(Failure::Permanent { shard: 0, attempts: 2, last }).retry
     };
-    assert_eq!((retry("blob-unreadable"), retry("input-unreadable")), (Some(Vec::new()), None));
+    assert_eq!((retry(FailureCode::BlobUnreadable), retry(FailureCode::InputUnreadable)), (Some(Vec::new()), None));
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn retry_doubles_the_limits_that_tasks_exceeded() {
 
 #[test]
 fn every_cause_has_a_remedy() {
-    assert_eq!(Cause::ALL.into_iter().find(|cause| of_code(cause.name()).is_empty()), None);
+    assert_eq!(Cause::ALL.into_iter().find(|cause| of_cause(*cause).is_empty()), None);
 }
 
 #[test]
 fn python_package_has_the_current_remedies_for_calls() {
     let rows = [Cause::Timeout, Cause::OutOfMemory, Cause::OutOfDisk].map(|cause| {
-        let steps = of_code(cause.name()).into_iter().map(|step| json!({"change": step.change, "python": step.python}));
+        let steps = of_cause(cause).into_iter().map(|step| json!({"change": step.change, "python": step.python}));
         (cause.name(), json!({"suggestions": Value::from_iter(steps)}))
     });
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/forge_hub/_remedies.json");

@@ -91,7 +91,7 @@ mod tests {
         let faults = adapter.check_spec(&spec, None).err().unwrap_or_default();
         let error = |fault: forge_projections::adapter::SpecFault| FieldError {
             pointer: format!("#{}", fault.pointer),
-            code: fault.code.into(),
+            code: fault.code.name().into(),
             detail: fault.detail,
         };
         faults.into_iter().map(error).collect()

@@ -40,7 +40,7 @@ impl Each {
     /// Parses a table. `source` names it in messages.
     pub fn of_csv(source: String, csv: Vec<u8>) -> Result<Each, Failure> {
         let table = Table::parse(&csv).map_err(|fault| {
-            Failure::new(USAGE, fault.code, format!("{source}: {}", fault.detail)).with_fix(fault.fix)
+            Failure::new(USAGE, fault.code.name(), format!("{source}: {}", fault.detail)).with_fix(fault.fix)
         })?;
         Ok(Each::Table { source, csv, table })
     }

@@ -8,7 +8,7 @@ use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
 use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::{Problem, page, text};
-use forge_event::{ShardReportedFailed, Timestamp};
+use forge_event::{FailureCode, Timestamp};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -116,7 +116,7 @@ fn is_lost(attempt: &Attempt) -> bool {
     match attempt.outcome {
         None | Some(AttemptOutcome::Accepted) => false,
         Some(AttemptOutcome::Revoked) => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "proven_wrong")),
-        Some(_) => attempt.reason.as_deref() != Some(ShardReportedFailed::NOT_STARTED_IN_TIME),
+        Some(_) => attempt.reason.as_deref() != Some(FailureCode::NotStartedInTime.name()),
     }
 }
 

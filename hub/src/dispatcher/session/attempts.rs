@@ -2,7 +2,7 @@
 
 use super::Session;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
-use forge_event::{Digest, Failure, LeaseId};
+use forge_event::{Digest, FailureCode, LeaseId};
 use forge_network::{Connection, StreamSender};
 use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
 use futures::future::FutureExt;
@@ -18,7 +18,7 @@ impl<C: Connection> Session<'_, C> {
     pub(super) fn open(&mut self, lease: LeaseId) {
         let Some(assign) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
             tracing::error!(%lease, "failed to build assignment");
-            self.fail(lease, "not-dispatchable");
+            self.fail(lease, FailureCode::NotDispatchable);
             return;
         };
         self.frame_buffer.clear();
@@ -101,12 +101,12 @@ impl<C: Connection> Session<'_, C> {
                 self.machine.handle_result(Delivery { lease, digest, bytes, checks });
             }
             // The client needs this message if the failure recurs and ends the job.
-            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == Failure::HUB_MEMORY => {
-                self.machine.handle_failed(lease, fault.code.into(), fault.detail);
+            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == FailureCode::HubMemoryExceeded => {
+                self.machine.handle_failed(lease, fault.code, fault.detail);
             }
             StreamResult::Checked { lease, outcome: Err(fault) } => self.fail(lease, fault.code),
             StreamResult::CheckpointDone => self.checkpoint_pending = false,
-            StreamResult::Broken { lease } => self.fail(lease, "stream-broken"),
+            StreamResult::Broken { lease } => self.fail(lease, FailureCode::StreamBroken),
             StreamResult::NothingToDo => {}
         }
     }
@@ -116,11 +116,11 @@ impl<C: Connection> Session<'_, C> {
             Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes),
             Ok(Some(AgentToHub::Failed { code, detail })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
-                tracing::debug!(agent = %self.agent, %lease, code, log, "agent reported a failed shard");
+                tracing::debug!(agent = %self.agent, %lease, %code, log, "agent reported a failed shard");
                 self.machine.handle_failed(lease, code, log);
             }
             // The agent gave up or was told to cancel, so the shard can be reassigned.
-            Ok(None) => self.fail(lease, "no-answer"),
+            Ok(None) => self.fail(lease, FailureCode::NoAnswer),
             Ok(Some(_)) => self.protocol_error("unexpected message on an attempt stream"),
             Err(error) => self.protocol_error(&error.to_string()),
         }
@@ -128,7 +128,7 @@ impl<C: Connection> Session<'_, C> {
 
     fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>) {
         let intact = streams::check_size_and_digest(&digest, &bytes);
-        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes).ok_or("not-dispatchable"));
+        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes).ok_or(FailureCode::NotDispatchable));
         let checks = match checks {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
@@ -145,7 +145,7 @@ impl<C: Connection> Session<'_, C> {
     }
 
     /// Fails an attempt because of an error detected by this node.
-    fn fail(&mut self, lease: LeaseId, code: &'static str) {
-        self.machine.handle_failed(lease, code.into(), streams::explain_code(code).into());
+    fn fail(&mut self, lease: LeaseId, code: FailureCode) {
+        self.machine.handle_failed(lease, code, streams::explain_code(code).into());
     }
 }

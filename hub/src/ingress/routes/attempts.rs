@@ -121,7 +121,7 @@ impl Attempts {
                 }
             }
             Event::ShardReportedFailed(e) if e.job == self.job => {
-                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Failed, Some(&e.code));
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Failed, Some(e.code.name()));
             }
             Event::LeaseExpired(e) if e.job == self.job => {
                 self.ended(&e.shards, e.attempt, at, AttemptOutcome::Expired, None)

@@ -128,7 +128,7 @@ impl BlobRequest {
 }
 
 pub fn lost(detail: String) -> Problem {
-    Problem::new(Code::BlobLost, detail).with_remedies(forge_api::remedy::of_code(Code::BlobLost.name()))
+    Problem::new(Code::BlobLost, detail).with_remedies(forge_api::remedy::of_code(FailureCode::BlobLost))
 }
 
 /// Streams a slice, which must not be empty, of one of a project's blobs.

@@ -237,7 +237,7 @@ fn allow(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Re
     reserved.map_err(|error| {
         let code = match error {
             LimitError::Quota { .. } => {
-                let remedies = forge_api::remedy::of_code(forge_event::ShardReportedFailed::OVER_QUOTA);
+                let remedies = forge_api::remedy::of_code(FailureCode::BlobQuotaExceeded);
                 return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies).into();
             }
             LimitError::Attempt { .. } => Code::PayloadTooLarge,

@@ -159,7 +159,10 @@ impl Resolver<'_> {
             if references.contains_key(&file.path)
                 && let Some(other) = files.insert(file.path.clone(), file)
             {
-                return Err(Fault::new("path-collision", format!("several tasks of {id} wrote `{}`", other.path)));
+                return Err(Fault::new(
+                    FailureCode::PathCollision,
+                    format!("several tasks of {id} wrote `{}`", other.path),
+                ));
             }
             Ok(())
         };
@@ -225,8 +228,8 @@ impl Resolver<'_> {
 
 pub fn failure(pointer: &str, Fault { code, detail, .. }: Fault) -> Problem {
     match code {
-        "path-collision" => invalid(pointer, code, detail, None),
-        ShardReportedFailed::OVER_QUOTA => Problem::new(Code::QuotaExceeded, detail),
+        FailureCode::PathCollision => invalid(pointer, code.name(), detail, None),
+        FailureCode::BlobQuotaExceeded => Problem::new(Code::QuotaExceeded, detail),
         _ => Problem::new(Code::BlobStoreUnavailable, detail),
     }
 }

@@ -6,7 +6,7 @@ use crate::ingress::dry_run::DryRun;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, ApiResult};
 use crate::ingress::work;
-use crate::storage::blobs::{UNREADABLE, View};
+use crate::storage::blobs::View;
 use axum::body::Body;
 use forge_api::plan::{
     Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Mismatch, Plan, PlannedCredits, PlannedShards,
@@ -80,7 +80,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         let mut faults = adapter.check_inputs(&fact.spec, blobs).err().unwrap_or_default();
         // The files of earlier jobs are known only when this one is planned.
         let expects_files = fact.after.iter().any(|dependency| dependency.folder.is_some());
-        faults.retain(|fault| !expects_files || fault.code != forge_adapters::command::INPUT_MISSING);
+        faults.retain(|fault| !expects_files || fault.code != FailureCode::InputMissing);
         if faults.is_empty() { Ok(()) } else { Err(faults) }
     })
     .await
@@ -108,7 +108,10 @@ pub(super) async fn with_adapter<T: Send + 'static>(
     let outcome = work::run(request, Some(submission.fact.project), work).await?;
     Ok(outcome.map_err(|faults| {
         // An unreachable object store is not the client's fault.
-        match faults.iter().find(|fault| fault.code == UNREADABLE && request.rest.blobs.bucket().is_some()) {
+        match faults
+            .iter()
+            .find(|fault| fault.code == FailureCode::BlobUnreadable && request.rest.blobs.bucket().is_some())
+        {
             Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
             None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
         }

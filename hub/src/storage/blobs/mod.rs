@@ -34,7 +34,7 @@ pub use reservation::{LimitError, Reservation, Writer};
 pub use scrub::run as scrub;
 pub use transfer::{receive, receive_part, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
-pub use view::{UNREADABLE, View};
+pub use view::View;
 
 use crate::handle::{Hub, settled_voters};
 use forge_event::{AgentId, ProjectId, *};

@@ -20,9 +20,6 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Error code for a storage failure, as opposed to a blob with invalid contents.
-pub const UNREADABLE: &str = "blob-unreadable";
-
 /// [`View::retry_for`] of an effect, which times out after ten minutes and is attempted twice.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -53,18 +50,16 @@ pub struct View<'h> {
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-const OVER_QUOTA: &str = forge_event::ShardReportedFailed::OVER_QUOTA;
-
 fn unreadable(error: impl std::fmt::Display) -> Fault {
-    Fault::new(UNREADABLE, error.to_string())
+    Fault::new(FailureCode::BlobUnreadable, error.to_string())
 }
 
 fn unwritable(error: &BlobError) -> Fault {
     match error {
         BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { detail })) => {
-            Fault::new(OVER_QUOTA, detail)
+            Fault::new(FailureCode::BlobQuotaExceeded, detail)
         }
-        _ => Fault::new("blob-unwritable", error.to_string()),
+        _ => Fault::new(FailureCode::BlobUnwritable, error.to_string()),
     }
 }
 
@@ -99,7 +94,7 @@ impl<'h> View<'h> {
     /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
     fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
         let bytes = self.owner.bytes_of(&self.store.hub, digest).map_err(unreadable)?;
-        bytes.ok_or_else(|| Fault::new("blob-missing", format!("the project has no blob {digest}")))
+        bytes.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")))
     }
 
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
@@ -183,7 +178,7 @@ impl<'h> View<'h> {
             let Some(part) = parts.next().transpose()? else { return blob.finish().map_err(failed) };
             match reservation.grow_to(blob.bytes() + part.len() as u64) {
                 Ok(()) => blob.append(&part).map_err(failed)?,
-                Err(error) => break (part, Fault::new(OVER_QUOTA, error.to_string())),
+                Err(error) => break (part, Fault::new(FailureCode::BlobQuotaExceeded, error.to_string())),
             }
         };
         // A repeated effect writes blobs that the project already has, which need no quota. Hash the rest to find out,
@@ -240,17 +235,17 @@ impl<'h> View<'h> {
     }
 
     fn fetch(&self, digest: &Digest) -> Result<u64, Fault> {
-        let dir = self.store.dir().map_err(|e| Fault::new("blob-missing", e.to_string()))?;
+        let dir = self.store.dir().map_err(|e| Fault::new(FailureCode::BlobMissing, e.to_string()))?;
         match dir.bytes(digest) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => {
                 let need = async || self.store.fetch(*digest).await;
                 self.retry(need).map_err(|error| match error {
-                    BlobError::Missing { unreachable: 0, .. } => Fault::new("blob-lost", error.to_string()),
-                    other => Fault::new(UNREADABLE, other.to_string()),
+                    BlobError::Missing { unreachable: 0, .. } => Fault::new(FailureCode::BlobLost, error.to_string()),
+                    other => Fault::new(FailureCode::BlobUnreadable, other.to_string()),
                 })
             }
-            Err(error) => Err(Fault::new(UNREADABLE, error.to_string())),
+            Err(error) => Err(Fault::new(FailureCode::BlobUnreadable, error.to_string())),
         }
     }
 }
@@ -297,7 +292,7 @@ impl Blobs for View<'_> {
     }
 
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
-        let missing = || Fault::new("blob-missing", format!("output `{name}` is not a blob of the job"));
+        let missing = || Fault::new(FailureCode::BlobMissing, format!("output `{name}` is not a blob of the job"));
         let project = self.project;
         let job = self.job.ok_or_else(missing)?;
         let is_held = self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, digest, job));

@@ -1,5 +1,6 @@
 //! Tests of the encoding of events.
 
 mod bytes;
+mod failure_codes;
 mod golden;
 mod samples;

@@ -187,14 +187,14 @@ pub fn events() -> Vec<Event> {
             effect: EffectId::Reduce { job, version: 1 },
             try_number: 2,
             failure: EffectFailure::Reported(Diagnostic {
-                code: "not-positive-definite".into(),
+                code: FailureCode::NotPositiveDefinite,
                 text: "pivot 3 is -1".into(),
             }),
         }
         .into(),
         received().into(),
         ResultsSigned { agent, upto: 307, head: [9; 32], signature: [[1; 32], [2; 32]] }.into(),
-        ShardReportedFailed { job, agent, epoch: 4, attempt: 2, shards: runs(), code: "out-of-memory".into() }.into(),
+        ShardReportedFailed { job, agent, epoch: 4, attempt: 2, shards: runs(), code: FailureCode::OutOfMemory }.into(),
         JobReduced {
             job,
             version: 1,

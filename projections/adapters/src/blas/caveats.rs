@@ -14,6 +14,7 @@ use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Blobs, Fault};
 
 /// Side of the blocks in which the two triangles are compared.
@@ -66,7 +67,7 @@ impl Census {
 /// If the operand cannot be read.
 pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
     let text = Census::of(view, blobs)?.text(name, view);
-    Ok(text.map(|text| FileFault::new("non-finite", text, "replace them, for example with numpy.nan_to_num")))
+    Ok(text.map(|text| FileFault::new(FailureCode::NonFinite, text, "replace them, for example with numpy.nan_to_num")))
 }
 
 /// Returns the problem of an operand of which only the lower triangle is read, if the upper one differs from it by more
@@ -98,7 +99,11 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
                         "{name} is not symmetric: {name}[{row}, {col}] is {x:?}, but {name}[{col}, {row}] is {y:?}; \
                          only the lower triangle is read"
                     );
-                    return Ok(Some(FileFault::new("not-symmetric", detail, "symmetrize it with (a + a.T) / 2")));
+                    return Ok(Some(FileFault::new(
+                        FailureCode::NotSymmetric,
+                        detail,
+                        "symmetrize it with (a + a.T) / 2",
+                    )));
                 }
             }
         }

@@ -15,7 +15,7 @@ use crate::npy::Dtype;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use serde::{Deserialize, Serialize};
 
@@ -25,11 +25,6 @@ pub const TILES_ACROSS_MAX: u64 = 64;
 const TILES_ACROSS: u64 = 16;
 /// Minimum and maximum tile size chosen by the planner.
 const SIDES: [u64; 2] = [512, 2048];
-
-/// The error code for a pivot that is zero or negative.
-pub const NOT_POSITIVE_DEFINITE: &str = "not-positive-definite";
-/// The error code for a pivot that is NaN or infinite, or whose square root the output's dtype cannot hold.
-pub const PIVOT_OUT_OF_RANGE: &str = "pivot-out-of-range";
 
 /// One stage: the diagonal tile of a column, or the tiles below it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -62,11 +57,11 @@ impl CholeskyStage {
         let side = tile.map_or(chosen.max(order.div_ceil(TILES_ACROSS_MAX)), |tile| tile[0]).min(order);
         if side.saturating_mul(side) > TILE_ENTRIES_MAX {
             let detail = format!("a {side}×{side} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
-            return Err(Fault::new("tile-too-large", detail));
+            return Err(Fault::new(FailureCode::TileTooLarge, detail));
         }
         if order.div_ceil(side) > TILES_ACROSS_MAX {
             let detail = format!("tile size {side} yields {} tiles along the diagonal", order.div_ceil(side));
-            return Err(Fault::new("too-many-tiles", format!("{detail}; the limit is {TILES_ACROSS_MAX}")));
+            return Err(Fault::new(FailureCode::TooManyTiles, format!("{detail}; the limit is {TILES_ACROSS_MAX}")));
         }
         let tiles = Tiles::of(done);
         let col = done.len() as u64 / 2;

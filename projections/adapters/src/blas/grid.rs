@@ -7,6 +7,7 @@ use super::payload::{Product, ProductTile, Tile};
 use super::spec::{Op, Spec};
 use alloc::format;
 use core::ops::Range;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Fault, ShardCosts};
 use serde::{Deserialize, Serialize};
 
@@ -49,13 +50,13 @@ impl Grid {
         let width = width.min(cols);
         if height * width > TILE_ENTRIES_MAX {
             let detail = format!("a {height}×{width} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
-            return Err(Fault::new("tile-too-large", detail));
+            return Err(Fault::new(FailureCode::TileTooLarge, detail));
         }
         let group = if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, count) } else { 1 };
         let grid = Grid { product, lower_only: spec.op == Op::Syrk, tile_shape: [group, height, width] };
         if grid.counts().iter().product::<u64>() > TILES_MAX {
             let detail = format!("tile size {height}×{width} exceeds the limit of {TILES_MAX} tiles");
-            return Err(Fault::new("too-many-tiles", detail));
+            return Err(Fault::new(FailureCode::TooManyTiles, detail));
         }
         Ok(grid)
     }

@@ -33,9 +33,9 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
-use cholesky::{CholeskyStage, NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE};
+use cholesky::CholeskyStage;
 use factor::Conditioning;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
     Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
@@ -122,7 +122,12 @@ impl Adapter for Blas {
         let read = Spec::read(spec, &mut faults);
         if shard_cells.is_some() {
             let detail = "`shard_cells` does not apply to matrix jobs, which are split into tiles";
-            faults.add("/shard_cells", "not-applicable", detail, "remove it, and set `tile` in the spec instead");
+            faults.add(
+                "/shard_cells",
+                FailureCode::NotApplicable,
+                detail,
+                "remove it, and set `tile` in the spec instead",
+            );
         }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
@@ -196,17 +201,17 @@ impl Adapter for Blas {
         known
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
-        [NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE].contains(&code)
+    fn is_permanent(&self, code: FailureCode) -> bool {
+        [FailureCode::NotPositiveDefinite, FailureCode::PivotOutOfRange].contains(&code)
     }
 
-    fn advice(&self, code: &str) -> &'static str {
+    fn advice(&self, code: FailureCode) -> &'static str {
         match code {
-            NOT_POSITIVE_DEFINITE => {
+            FailureCode::NotPositiveDefinite => {
                 "check that A is symmetric positive definite, or add a small multiple of the identity to it; if A is \
                  nearly singular and the output is f32, set `dtype=f64`"
             }
-            PIVOT_OUT_OF_RANGE => {
+            FailureCode::PivotOutOfRange => {
                 "set `strict=true` to locate NaN and infinite values in A; if there are none, rescale A"
             }
             _ => adapter::DEFAULT_ADVICE,

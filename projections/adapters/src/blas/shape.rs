@@ -7,7 +7,7 @@ use crate::faults::Faults;
 use crate::npy::{Dtype, Header};
 use alloc::format;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Blobs;
 
 /// Maximum size of the output's entries, which is also the limit for an uploaded file.
@@ -54,29 +54,29 @@ impl Operands {
                 (false, true) => format!("did you mean `transB={}`?", !spec.trans_b),
                 _ => "check `transA` and `transB`".into(),
             };
-            faults.add("/spec/B", "shape-mismatch", detail, &fix);
+            faults.add("/spec/B", FailureCode::ShapeMismatch, detail, &fix);
         }
         if b_products != products {
             let detail = format!("A has a batch size of {products}, but B has {b_products}");
-            faults.add("/spec/B", "shape-mismatch", detail, "use the same batch size for both");
+            faults.add("/spec/B", FailureCode::ShapeMismatch, detail, "use the same batch size for both");
         }
         let shape = spec.op.shape([products, rows, cols]);
         if let Some(c) = c_header.filter(|c| c.shape != shape) {
             let detail = format!("C has shape {:?}, but the product has {shape:?}", c.shape);
-            faults.add("/spec/C", "shape-mismatch", detail, "reshape C to match the product, or omit it");
+            faults.add("/spec/C", FailureCode::ShapeMismatch, detail, "reshape C to match the product, or omit it");
         }
         if spec.op == Op::Cholesky && rows != inner {
             let detail = format!("A must be square, got {rows}×{inner}");
-            faults.add("/spec/A", "shape-mismatch", detail, "use a symmetric positive definite matrix");
+            faults.add("/spec/A", FailureCode::ShapeMismatch, detail, "use a symmetric positive definite matrix");
         }
         if shape.contains(&0) {
             let detail = format!("the output would be empty, with shape {shape:?}");
-            faults.add("/spec/A", "empty", detail, "use matrices with at least one row and column");
+            faults.add("/spec/A", FailureCode::Empty, detail, "use matrices with at least one row and column");
         }
         let bytes = shape.iter().try_fold(operands.dtype.bytes(), |bytes, axis| bytes.checked_mul(*axis));
         if bytes.is_none_or(|bytes| bytes > OUTPUT_BYTES_MAX) {
             let detail = format!("an output of shape {shape:?} exceeds the limit of {} GiB", OUTPUT_BYTES_MAX >> 30);
-            faults.add("/spec/A", "too-large", detail, "split the matrices across several jobs");
+            faults.add("/spec/A", FailureCode::TooLarge, detail, "split the matrices across several jobs");
         }
         faults.is_empty().then_some(operands)
     }
@@ -123,7 +123,7 @@ fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &m
     if header.fortran && header.shape.len() > 2 {
         let detail = "Fortran order is not supported for arrays with more than 2 dimensions";
         let fix = "save it with numpy.save(file, numpy.ascontiguousarray(a))";
-        faults.add(pointer, "npy-fortran-order", detail, fix);
+        faults.add(pointer, FailureCode::NpyFortranOrder, detail, fix);
         return None;
     }
 
@@ -136,7 +136,7 @@ fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &m
             (Op::Gemm, "A" | "B", 3) => "set `op=gemm_batched` if both operands are stacks of matrices",
             _ => "reshape it with numpy.reshape",
         };
-        faults.add(pointer, "shape-mismatch", detail, fix);
+        faults.add(pointer, FailureCode::ShapeMismatch, detail, fix);
         return None;
     }
     Some(header)

@@ -5,7 +5,7 @@ use crate::faults::Faults;
 use crate::npy::Dtype;
 use alloc::format;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ impl Spec {
         let mut unused = |name: &str, used: bool, why: &str| {
             if used {
                 let detail = format!("`{name}` does not apply to {op}: {why}");
-                faults.add(format!("/spec/{name}"), "not-applicable", detail, "remove it");
+                faults.add(format!("/spec/{name}"), FailureCode::NotApplicable, detail, "remove it");
             }
         };
         let factor = self.op == Op::Cholesky;
@@ -101,15 +101,15 @@ impl Spec {
         unused("C", factor && self.c.is_some(), "nothing is added");
         if !one_operand && self.b.is_none() {
             let fix = "add `B=@b.npy`, or set `op=syrk` or `op=cholesky`, which take only A";
-            faults.add("/spec/B", "missing-field", format!("`B` is required for {op}"), fix);
+            faults.add("/spec/B", FailureCode::MissingField, format!("`B` is required for {op}"), fix);
         }
         if !factor && self.beta() != 0.0 && self.c.is_none() {
             let detail = "`C` is required when `beta` is nonzero";
-            faults.add("/spec/C", "missing-field", detail, "add `C=@c.npy`, or omit `beta`");
+            faults.add("/spec/C", FailureCode::MissingField, detail, "add `C=@c.npy`, or omit `beta`");
         }
         if factor && self.tile.is_some_and(|[rows, cols]| rows != cols) {
             let detail = "cholesky requires square tiles";
-            faults.add("/spec/tile", "out-of-range", detail, "use the same height and width");
+            faults.add("/spec/tile", FailureCode::OutOfRange, detail, "use the same height and width");
         }
     }
 }

@@ -10,7 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Fault;
 
 /// Steps longer than this many hours produce a warning.
@@ -120,7 +120,7 @@ impl Builder {
         }
         let shown = crate::faults::excerpt(id);
         let detail = format!("duplicate track `{shown}`; track IDs must be unique and each track's rows contiguous");
-        Err(fault(line, "duplicate-track", &detail))
+        Err(fault(line, FailureCode::DuplicateTrack, &detail))
     }
 
     /// Starts a track, or continues the one with this ID. Returns whether it is new.
@@ -129,7 +129,7 @@ impl Builder {
     /// Fails with `bad-line` if the ID is empty, or with `too-many-tracks`.
     pub fn resume(&mut self, line: u64, id: &str) -> Result<bool, Fault> {
         if id.is_empty() {
-            return Err(fault(line, "bad-line", "missing track ID"));
+            return Err(fault(line, FailureCode::BadLine, "missing track ID"));
         }
         let index = *self.ids.entry(Digest::of(id.as_bytes())).or_insert(self.storms.len());
         let is_new = index == self.storms.len();
@@ -146,11 +146,15 @@ impl Builder {
     /// Fails with `too-many-tracks`.
     pub fn start_labelled(&mut self, line: u64, id: &str) -> Result<(), Fault> {
         if self.storms.len() == TRACKS_MAX {
-            return Err(fault(line, "too-many-tracks", &format!("the file exceeds the limit of {TRACKS_MAX} tracks")));
+            return Err(fault(
+                line,
+                FailureCode::TooManyTracks,
+                &format!("the file exceeds the limit of {TRACKS_MAX} tracks"),
+            ));
         }
         if id.len() > ID_BYTES {
             let what = format!("truncated to {ID_BYTES} bytes in the event loss table");
-            self.warnings.count("long-id", ("storm ID", &what), format_args!("on line {line}"));
+            self.warnings.count(FailureCode::LongId, ("storm ID", &what), format_args!("on line {line}"));
         }
         let kept = id.char_indices().take_while(|(at, c)| at + c.len_utf8() <= ID_BYTES);
         self.labels.extend(kept.map(|(_, c)| if c.is_control() { ' ' } else { c }).chain(['\n']));
@@ -181,12 +185,12 @@ impl Builder {
             (Time::Step(hours), Some(before)) if hours * 3600.0 >= 0.5 => before + (hours * 3600.0 + 0.5) as i64,
             (Time::Step(_), Some(_)) => {
                 let detail = "each track point must be at least one second after the previous one";
-                return Err(fault(line, "not-ascending", detail));
+                return Err(fault(line, FailureCode::NotAscending, detail));
             }
         };
         if self.records.len() == self.records_max {
             let detail = format!("the file exceeds the limit of {} track points", self.records_max);
-            return Err(fault(line, "too-many-nodes", &detail));
+            return Err(fault(line, FailureCode::TooManyNodes, &detail));
         }
         storm.seconds = Some(seconds);
         let [lat, lon, vmax_kn, pcen, penv, rmax_nm] = fields.map(|value| value.unwrap_or(f64::NAN));
@@ -224,25 +228,37 @@ pub struct Track {
 fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> Result<Track, Fault> {
     if records.len() > TRACK_NODES_MAX {
         let detail = format!("track has {} track points, which exceeds the limit of {TRACK_NODES_MAX}", records.len());
-        return Err(fault(line, "too-many-nodes", &detail));
+        return Err(fault(line, FailureCode::TooManyNodes, &detail));
     }
     let mut parsed = with_time_steps(records, warnings)?;
     gaps::fill(&mut parsed, wind, warnings);
     let mut warn = |code, what, line: u64| warnings.count(code, what, format_args!("on line {line}"));
     if parsed.is_empty() {
-        warn("missing-pressure", ("storm", "assigned zero loss because position or intensity data is missing"), line);
+        warn(
+            FailureCode::MissingPressure,
+            ("storm", "assigned zero loss because position or intensity data is missing"),
+            line,
+        );
         return Ok(Track { line, nodes: alloc::vec![CALM], is_usable: false });
     }
     if parsed.len() == 1 {
-        warn("too-few-nodes", ("track", "with a single point: no wind computed"), line);
+        warn(FailureCode::TooFewNodes, ("track", "with a single point: no wind computed"), line);
     }
     for ParsedNode { line, node } in &mut parsed {
         if node.pcen > node.penv {
             node.pcen = node.penv;
-            warn("out-of-range", ("track point", "with central pressure above ambient: deficit set to 0"), *line);
+            warn(
+                FailureCode::OutOfRange,
+                ("track point", "with central pressure above ambient: deficit set to 0"),
+                *line,
+            );
         }
         if node.dt_h > GAP_H {
-            warn("long-step", ("track segment", "longer than 12 hours, as when two storms share an ID"), *line);
+            warn(
+                FailureCode::LongStep,
+                ("track segment", "longer than 12 hours, as when two storms share an ID"),
+                *line,
+            );
         }
     }
     Ok(Track {
@@ -261,13 +277,13 @@ fn with_time_steps(records: &[Record], warnings: &mut Warnings) -> Result<Vec<Pa
         let before = last.replace(record.seconds);
         if before == last {
             let what = ("track point", "skipped because of a duplicate time");
-            warnings.count("not-ascending", what, format_args!("on line {line}"));
+            warnings.count(FailureCode::NotAscending, what, format_args!("on line {line}"));
             continue;
         }
         let node = Node::new(before.map_or(0, |before| record.seconds - before), record.fields);
         if node.dt_h > STEP_H_MAX {
             let detail = format!("time step of {:?} hours exceeds the limit of {STEP_H_MAX}", node.dt_h);
-            return Err(fault(line, "out-of-range", &detail));
+            return Err(fault(line, FailureCode::OutOfRange, &detail));
         }
         parsed.push(ParsedNode { line, node });
     }

@@ -5,6 +5,7 @@ use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// The encoding indicated by the byte order mark. A file without one is UTF-8 or Latin-1.
@@ -42,7 +43,7 @@ impl Decoder {
             Some(encoding) => encoding,
             None => {
                 if let Some((_, what)) = BINARY_FORMATS.iter().find(|(start, _)| chunk.starts_with(start)) {
-                    return Err(fault(1, "not-text", &format!("expected CSV, found {what}")));
+                    return Err(fault(1, FailureCode::NotText, &format!("expected CSV, found {what}")));
                 }
                 let (encoding, mark) = match chunk {
                     [0xef, 0xbb, 0xbf, ..] => (Encoding::Bytes, 3),

@@ -14,15 +14,12 @@ use crate::warnings::Warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 
 pub const POINTS_MAX: usize = 1 << 21;
 /// Number of points in a leaf of the k-d tree.
 pub const LEAF_POINTS: usize = 32;
-
-/// The code of the warning about locations without wind cover, which are not a defect of the file.
-pub const OTHER_PERIL: &str = "other-peril";
 
 /// Endings of the names of columns that only identify a location, and so can be ignored without a warning.
 const LABELS: [&str; 16] = [
@@ -124,7 +121,7 @@ impl Exposure {
         })?;
         exposure.merge_rows();
         if is_whole && exposure.locations.is_empty() {
-            let none = Fault::new("no-points", "the exposure file has no data rows");
+            let none = Fault::new(FailureCode::NoPoints, "the exposure file has no data rows");
             return Err(exposure.warnings.faults().next().unwrap_or(none));
         }
         if let Some(reader) = reader {
@@ -132,7 +129,7 @@ impl Exposure {
         }
         exposure.total_value = total(exposure.locations.iter().map(|location| location.point.value));
         if exposure.total_value > VALUE_MAX {
-            return Err(Fault::new("out-of-range", format!("the total exposure value exceeds {VALUE_MAX:e}")));
+            return Err(Fault::new(FailureCode::OutOfRange, format!("the total exposure value exceeds {VALUE_MAX:e}")));
         }
         arrange(&mut exposure.locations);
         Ok(exposure)
@@ -154,10 +151,14 @@ impl Exposure {
             lines.sort_unstable();
             lines.drain(..).for_each(|line| self.warnings.count(code, what, format_args!("on line {line}")));
         };
-        warn(&mut skipped, "duplicate-location", ("exposure row", "skipped for repeating a location and peril"));
+        warn(
+            &mut skipped,
+            FailureCode::DuplicateLocation,
+            ("exposure row", "skipped for repeating a location and peril"),
+        );
         skipped.extend(self.locations.extract_if(.., |l| l.scope == Scope::Uncovered).map(|l| l.line));
         let what = ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind");
-        warn(&mut skipped, OTHER_PERIL, what);
+        warn(&mut skipped, FailureCode::OtherPeril, what);
     }
 
     pub fn step_count(&self) -> u32 {
@@ -242,7 +243,7 @@ impl Reader {
         let value = self.terms.read(&self.header, row, &mut self.steps, warnings)?;
         let mut warn = |code, what| exposure.warnings.count(code, what, format_args!("on line {}", row.line));
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
-            warn("missing-value", ("exposure point", "skipped because `lat`, `lon` or `value` is missing"));
+            warn(FailureCode::MissingValue, ("exposure point", "skipped because `lat`, `lon` or `value` is missing"));
             return Ok(());
         };
         if scope != Scope::Terms {
@@ -251,7 +252,10 @@ impl Reader {
         match self.currency.filter(|_| scope != Scope::Uncovered).map_or("", |at| row.field(at)) {
             currency if self.first_currency.is_empty() => self.first_currency.push_str(currency),
             currency if currency.is_empty() || currency.eq_ignore_ascii_case(&self.first_currency) => {}
-            _ => warn("mixed-currencies", ("location", "in another currency than the first, added without conversion")),
+            _ => warn(
+                FailureCode::MixedCurrencies,
+                ("location", "in another currency than the first, added without conversion"),
+            ),
         }
         for (at, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
             let text = row.field(*at);
@@ -262,7 +266,7 @@ impl Reader {
         let Exposure { locations, steps, .. } = exposure;
         if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
             let detail = format!("the exposure exceeds the limit of {POINTS_MAX} rows or {STEPS_MAX} policy terms");
-            return Err(fault(row.line, "too-many-points", &detail));
+            return Err(fault(row.line, FailureCode::TooManyPoints, &detail));
         }
         // `+ 0.0` turns -0 into 0.
         let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8 };
@@ -286,11 +290,14 @@ impl Reader {
         let (terms, others): (Vec<usize>, Vec<usize>) = ignored.partition(|at| is_term(&self.header.names()[*at]));
         if !terms.is_empty() {
             let names = self.header.listed(&terms);
-            warnings
-                .add("ignored-terms", format!("unsupported policy terms, which the losses do not reflect: {names}"));
+            warnings.add(
+                FailureCode::IgnoredTerms,
+                format!("unsupported policy terms, which the losses do not reflect: {names}"),
+            );
         }
         if !others.is_empty() {
-            warnings.add("ignored-column", format!("ignored exposure columns: {}", self.header.listed(&others)));
+            warnings
+                .add(FailureCode::IgnoredColumn, format!("ignored exposure columns: {}", self.header.listed(&others)));
         }
     }
 }

@@ -13,6 +13,7 @@ use super::spec::Wind;
 use super::tracks::{Node, PRESSURE, ParsedNode};
 use crate::warnings::Warnings;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 
 const FACTOR: f64 = 6.7;
 const EXPONENT: f64 = 0.644;
@@ -49,12 +50,16 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     }
     interpolate(parsed, |n| &mut n.lon, wrapped);
     let filled = interpolate(parsed, |n| &mut n.lat, same);
-    warn("missing-position", ("missing position", "interpolated"), &filled);
+    warn(FailureCode::MissingPosition, ("missing position", "interpolated"), &filled);
     parsed.iter_mut().for_each(|s| s.node.lon = wrapped(s.node.lon));
     let removed = remove_nodes(parsed, |n| n.lat.is_nan());
-    warn("missing-position", ("leading or trailing track point", "skipped because the position is missing"), &removed);
+    warn(
+        FailureCode::MissingPosition,
+        ("leading or trailing track point", "skipped because the position is missing"),
+        &removed,
+    );
     let filled = interpolate(parsed, |n| &mut n.pcen, same);
-    warn("missing-pressure", ("missing central pressure", "interpolated"), &filled);
+    warn(FailureCode::MissingPressure, ("missing central pressure", "interpolated"), &filled);
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.penv.is_nan()) {
         node.penv = default_penv(node.lat, node.lon);
     }
@@ -62,23 +67,27 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     if needs_vmax || parsed.iter().any(|s| s.node.pcen.is_nan()) {
         let filled = interpolate(parsed, |n| &mut n.vmax_kn, same);
         if needs_vmax {
-            warn("missing-wind", ("missing maximum wind speed", "interpolated"), &filled);
+            warn(FailureCode::MissingWind, ("missing maximum wind speed", "interpolated"), &filled);
         }
     }
     for ParsedNode { line, node, .. } in parsed.iter_mut() {
         if node.pcen.is_nan() && !node.vmax_kn.is_nan() {
             node.pcen = pressure_from_wind(node.vmax_kn, node.penv);
-            warn("missing-pressure", ("missing central pressure", "estimated from wind speed"), &[*line]);
+            warn(FailureCode::MissingPressure, ("missing central pressure", "estimated from wind speed"), &[*line]);
         } else if needs_vmax && node.vmax_kn.is_nan() && !node.pcen.is_nan() {
             node.vmax_kn = wind_from_pressure(node.pcen, node.penv);
-            warn("missing-wind", ("missing maximum wind speed", "estimated from pressure"), &[*line]);
+            warn(FailureCode::MissingWind, ("missing maximum wind speed", "estimated from pressure"), &[*line]);
         }
     }
     if parsed.iter().all(|s| s.node.pcen.is_nan()) {
         parsed.clear();
     }
     let removed = remove_nodes(parsed, |n| n.pcen.is_nan());
-    warn("missing-pressure", ("track point", "skipped because both pressure and wind speed are missing"), &removed);
+    warn(
+        FailureCode::MissingPressure,
+        ("track point", "skipped because both pressure and wind speed are missing"),
+        &removed,
+    );
 }
 
 fn same(difference: f64) -> f64 {

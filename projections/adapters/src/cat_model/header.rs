@@ -5,6 +5,7 @@ use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// Maximum number of column names in a message.
@@ -94,7 +95,7 @@ impl Header {
         match row.fields().iter().rposition(|field| !field.is_empty()) {
             Some(last) if last >= self.names.len() => {
                 let detail = format!("found {} fields, but the header has {}", last + 1, self.names.len());
-                Err(fault(row.line, "bad-line", &detail))
+                Err(fault(row.line, FailureCode::BadLine, &detail))
             }
             _ => Ok(()),
         }
@@ -109,7 +110,9 @@ impl Header {
         let found =
             renamed.or_else(|| names.iter().find_map(|name| self.names.iter().position(|column| column == name)));
         match found.filter(|at| self.names[at + 1..].contains(&self.names[*at])) {
-            Some(at) => Err(Fault::new("duplicate-column", format!("duplicate column {}", self.listed(&[at])))),
+            Some(at) => {
+                Err(Fault::new(FailureCode::DuplicateColumn, format!("duplicate column {}", self.listed(&[at]))))
+            }
             None => Ok(found),
         }
     }
@@ -127,10 +130,13 @@ impl Header {
         let present = self.listed(&(0..self.names.len()).collect::<Vec<_>>());
         if is_data(&self.given) {
             return Fault::new(
-                "no-header",
+                FailureCode::NoHeader,
                 format!("the file has no header with column names; its first row is {present}"),
             );
         }
-        Fault::new("missing-column", format!("missing column `{}`; the header has {present}", names.join("` or `")))
+        Fault::new(
+            FailureCode::MissingColumn,
+            format!("missing column `{}`; the header has {present}", names.join("` or `")),
+        )
     }
 }

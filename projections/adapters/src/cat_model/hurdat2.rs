@@ -9,6 +9,7 @@ use super::table::{Row, fault};
 use super::time::{compact, year};
 use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
 use alloc::format;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 const PENV: f64 = 1010.0;
@@ -31,7 +32,7 @@ impl FormatReader for Reader {
             self.end(builder)?;
             let Ok(count) = row.field(2).parse::<u64>() else {
                 let detail = "expected a storm header such as `AL041992, ANDREW, 66,`";
-                return Err(fault(row.line, "bad-header", detail));
+                return Err(fault(row.line, FailureCode::BadHeader, detail));
             };
             self.header = row.line;
             self.declared = count;
@@ -40,15 +41,15 @@ impl FormatReader for Reader {
         }
         if self.header == 0 {
             let detail = "the file must start with a storm header such as `AL041992, ANDREW, 66,`";
-            return Err(fault(row.line, "bad-header", detail));
+            return Err(fault(row.line, FailureCode::BadHeader, detail));
         }
         self.found += 1;
         if row.len() < FIELDS_MIN {
             let detail = format!("expected at least {FIELDS_MIN} fields, found {}", row.len());
-            return Err(fault(row.line, "bad-line", &detail));
+            return Err(fault(row.line, FailureCode::BadLine, &detail));
         }
         let Some(at) = compact(row.field(0), row.field(1)) else {
-            return Err(fault(row.line, "bad-time", "expected a date and time such as `19920816, 1800`"));
+            return Err(fault(row.line, FailureCode::BadTime, "expected a date and time such as `19920816, 1800`"));
         };
         let found = [
             Some(degrees(row, "lat", 4, 'N', 'S', 90.0)?),
@@ -67,7 +68,7 @@ impl FormatReader for Reader {
     fn end(&mut self, builder: &mut Builder) -> Result<(), Fault> {
         if self.found != self.declared {
             let what = ("storm", "with a row count that does not match the header");
-            builder.warnings.count("row-count-mismatch", what, format_args!("on line {}", self.header));
+            builder.warnings.count(FailureCode::RowCountMismatch, what, format_args!("on line {}", self.header));
         }
         Ok(())
     }
@@ -80,7 +81,7 @@ fn degrees(row: &Row<'_>, name: &str, at: usize, plus: char, minus: char, max: f
         (_, Some(size)) => (size, -1.0),
         _ => {
             row.number(name, text)?;
-            return Err(fault(row.line, "bad-number", &format!("`{name}` must end with {plus} or {minus}")));
+            return Err(fault(row.line, FailureCode::BadNumber, &format!("`{name}` must end with {plus} or {minus}")));
         }
     };
     let value = sign * row.within(name, row.number(name, size)?, 0.0, max)?;

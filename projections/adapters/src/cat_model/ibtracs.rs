@@ -15,6 +15,7 @@ use super::tracks::STEP_H_MAX;
 use super::units::{AIR_PRESSURE, Column, RADIUS, TEN_MINUTES, WIND};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 const VMAX: [&str; 21] = [
@@ -146,21 +147,23 @@ impl Columns {
             let fix = "if it numbers 3-hourly steps, set `tracks_columns.step_3h=time_step`";
             builder
                 .warnings
-                .add("unknown-unit", format!("`time_step` was read as hours since the previous row; {fix}"));
+                .add(FailureCode::UnknownUnit, format!("`time_step` was read as hours since the previous row; {fix}"));
         }
         if columns.quantities[..2].iter().all(Vec::is_empty) {
             return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
         }
         if let Some(at) = columns.header.find(&["rate", "annual_rate", "frequency", "weight"])? {
             let name = columns.header.listed(&[at]);
-            builder.warnings.add("ignored-column", format!("ignored track column {name}; use `rates=@rates.npy`"));
+            builder
+                .warnings
+                .add(FailureCode::IgnoredColumn, format!("ignored track column {name}; use `rates=@rates.npy`"));
         }
         let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
         let radius = columns.header.names().iter().position(|name| is_radius(name));
         if let Some(at) = radius.filter(|_| columns.quantities[3].is_empty()) {
             let name = columns.header.listed(&[at]);
             let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";
-            builder.warnings.add("ignored-column", format!("ignored track column {name}; {fix}"));
+            builder.warnings.add(FailureCode::IgnoredColumn, format!("ignored track column {name}; {fix}"));
         }
         Ok(columns)
     }
@@ -202,7 +205,7 @@ impl Columns {
     /// Warns if a value is in a unit that neither the file nor the column's name states.
     fn check_unit(&self, found: Option<(f64, &Column)>, unit: &str, line: u64, builder: &mut Builder) {
         if found.is_some_and(|(_, column)| column.unit.is_none() && UNITLESS.contains(&column.base)) {
-            builder.warnings.count("unknown-unit", ("track point", unit), format_args!("on line {line}"));
+            builder.warnings.count(FailureCode::UnknownUnit, ("track point", unit), format_args!("on line {line}"));
         }
     }
 }
@@ -243,7 +246,7 @@ impl Reader {
             // Without dates, the rows of two storms that share an ID would be mixed up.
             (Some(id), _) if is_numbered && builder.is_current(id) => {
                 let detail = "the time step does not increase; each storm needs its own ID, and its rows in order";
-                Err(fault(row.line, "not-ascending", detail))
+                Err(fault(row.line, FailureCode::NotAscending, detail))
             }
             (Some(id), _) if is_numbered => builder.start(row.line, id).map(|()| true),
             // Storms are interleaved in files that are sorted by time.
@@ -254,7 +257,11 @@ impl Reader {
             (None, Some(_)) => {
                 let what =
                     "assumed to continue the same storm for lack of an ID column; set `tracks_columns.track=NAME`";
-                builder.warnings.count("missing-column", ("track point", what), format_args!("on line {}", row.line));
+                builder.warnings.count(
+                    FailureCode::MissingColumn,
+                    ("track point", what),
+                    format_args!("on line {}", row.line),
+                );
                 Ok(false)
             }
         }
@@ -274,7 +281,7 @@ impl FormatReader for Reader {
         }
         if columns.track_type.is_some_and(|at| row.field(at).contains("spur")) {
             let what = ("row", "of spur tracks skipped, because they would count a storm twice");
-            builder.warnings.count("duplicate-track", what, format_args!("on line {}", row.line));
+            builder.warnings.count(FailureCode::DuplicateTrack, what, format_args!("on line {}", row.line));
             return Ok(());
         }
         // Longitudes may be unwrapped across the antimeridian in either direction.
@@ -282,7 +289,7 @@ impl FormatReader for Reader {
         let lon = row.optional("lon", columns.lon, -360.0, 540.0)?;
         let step = |max| {
             let step = row.optional(columns.header.given(columns.time), columns.time, 0.0, max)?;
-            step.ok_or_else(|| fault(row.line, "bad-time", "the time step is missing"))
+            step.ok_or_else(|| fault(row.line, FailureCode::BadTime, "the time step is missing"))
         };
         let time = match columns.clock {
             Clock::Date => {
@@ -293,7 +300,7 @@ impl FormatReader for Reader {
                 }
                 let forms = "expected `1992-08-16 18:00:00` or `1992081618`";
                 let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
-                Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", &detail()))?)
+                Time::At(iso(text).ok_or_else(|| fault(row.line, FailureCode::BadTime, &detail()))?)
             }
             Clock::Hours => Time::Step(step(STEP_H_MAX)?),
             Clock::StepNumber(hours) => Time::At(libm::round(step(1e9)? * hours * 3600.0) as i64),

@@ -3,7 +3,7 @@
 //! The hub never parses more than [`HUB_BYTES_MAX`] of a file. If either is larger, a shard calls [`parse`] instead.
 
 use super::builder::{Builder, FormatReader};
-use super::exposure::{Exposure, OTHER_PERIL};
+use super::exposure::Exposure;
 use super::formats::{Files, Parsed};
 use super::header::Header;
 use super::spec::Format;
@@ -15,7 +15,7 @@ use crate::faults::Faults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// How much of each file the hub parses.
@@ -24,23 +24,27 @@ pub const HUB_BYTES_MAX: u64 = 512 * 1024;
 const PIECE_BYTES: usize = 1 << 18;
 
 /// Errors confined to one row. Official best tracks contain a few, so like tropycal we skip those rows with a warning.
-const ROW_FAULTS: [&str; 5] = ["bad-line", "bad-number", "bad-time", "not-finite", "out-of-range"];
-/// The code with which a shard fails if a file is invalid.
-pub const INVALID_INPUT: &str = "invalid-input";
+const ROW_FAULTS: [FailureCode; 5] = [
+    FailureCode::BadLine,
+    FailureCode::BadNumber,
+    FailureCode::BadTime,
+    FailureCode::NotFinite,
+    FailureCode::OutOfRange,
+];
 
 type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
 
 /// Parses both files and stores the outcome.
 ///
 /// # Errors
-/// Fails with [`INVALID_INPUT`] and the first problem in a file, or with an error of `blobs`.
+/// Fails with [`FailureCode::InvalidInput`] and the first problem in a file, or with an error of `blobs`.
 pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
     // Failures of the store say nothing about the files, so they keep their own code.
     let failure = core::cell::RefCell::new(None);
     let watched = Watched { blobs, failure: &failure };
     read(files, &watched, u64::MAX, &|pieces| Ok(watched.put(pieces)?.0)).map_err(|faults| {
         let SpecFault { pointer, detail, .. } = &faults[0];
-        failure.take().unwrap_or_else(|| Fault::new(INVALID_INPUT, format!("{pointer}: {detail}")))
+        failure.take().unwrap_or_else(|| Fault::new(FailureCode::InvalidInput, format!("{pointer}: {detail}")))
     })
 }
 
@@ -112,7 +116,7 @@ fn read(
     let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
         let is_any_usable = store_tracks(&mut builder, &mut survey, &mut parsed, store)?;
         if !builder.has_rows() || (is_whole && !is_any_usable) {
-            let none = is_whole.then(|| Fault::new("no-tracks", "the file contains no tracks"));
+            let none = is_whole.then(|| Fault::new(FailureCode::NoTracks, "the file contains no tracks"));
             builder.warnings.faults().next().or(none).map_or(Ok(()), Err)?;
         }
         parsed.years = builder.years;
@@ -131,14 +135,14 @@ fn read(
     for ((pointer, file, is_strict), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value))
     {
         match file {
-            Err(fault) if (pointer, fault.code) == ("/spec/tracks", "missing-column") => {
+            Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
                 let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
                 // Other perils, and what the survey finds, are caveats about the model rather than damage to a file.
-                for fault in warnings.faults().filter(|fault| is_strict && fault.code != OTHER_PERIL) {
+                for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
                 parsed.warnings.extend([warnings.texts(), surveyed.texts()].concat());

@@ -6,6 +6,7 @@ use crate::faults::{Faults, excerpt};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// For each of our names, the name of the column in the file.
@@ -43,13 +44,13 @@ pub fn check(mapping: &Mapping, faults: &mut Faults) {
                 excerpt(ours)
             );
             let fix = "give the file's column name as the value, as in `tracks_columns.vmax_ms=Wind`";
-            faults.add(POINTER, "unknown-field", detail, fix);
+            faults.add(POINTER, FailureCode::UnknownField, detail, fix);
         } else if theirs.len() > NAME_BYTES_MAX {
             let detail = format!("the column name for `{ours}` exceeds {NAME_BYTES_MAX} bytes");
-            faults.add(POINTER, "out-of-range", detail, "rename the column in the file");
+            faults.add(POINTER, FailureCode::OutOfRange, detail, "rename the column in the file");
         } else if let Some((other, _)) = mapping.iter().take(at).find(clashes) {
             let detail = format!("`{}` and `{ours}` refer to the same quantity or column", excerpt(other));
-            faults.add(POINTER, "conflict", detail, "remove one of them");
+            faults.add(POINTER, FailureCode::Conflict, detail, "remove one of them");
         }
     }
 }

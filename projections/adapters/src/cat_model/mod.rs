@@ -44,7 +44,7 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
     ShardCosts, SpecFault, UploadLimit,
@@ -109,7 +109,7 @@ impl Adapter for CatModel {
             (Stage::Events(events), Some(years)) => {
                 plan::years(&spec.with_span(events.parsed.span()), years, done, hints, blobs)
             }
-            _ => Err(Fault::new("no-stage", "the job has no further stage")),
+            _ => Err(Fault::new(FailureCode::NoStage, "the job has no further stage")),
         }
     }
 
@@ -150,11 +150,11 @@ impl Adapter for CatModel {
         known
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
-        code == inputs::INVALID_INPUT
+    fn is_permanent(&self, code: FailureCode) -> bool {
+        code == FailureCode::InvalidInput
     }
 
-    fn advice(&self, _code: &str) -> &'static str {
+    fn advice(&self, _code: FailureCode) -> &'static str {
         "fix the file and submit the job again; only the start of a large file is validated at submission"
     }
 
@@ -224,7 +224,7 @@ impl Reducer for CatModel {
                 return document::document(&loaded(past.spec, blobs)?, &stage, done, past.stages.get(at + 1), blobs);
             }
         }
-        Err(Fault::new("no-document", "the job has no event loss table"))
+        Err(Fault::new(FailureCode::NoDocument, "the job has no event loss table"))
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {

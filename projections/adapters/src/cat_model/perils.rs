@@ -4,6 +4,7 @@ use super::header::Header;
 use super::table::{Row, fault, is_missing};
 use crate::faults::excerpt;
 use alloc::format;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// The codes that include tropical cyclone wind.
@@ -52,7 +53,7 @@ fn includes_wind(header: &Header, row: &Row<'_>, at: usize) -> Result<bool, Faul
         let detail = format!(
             "`{column}` has `{code}`, which is not an OED peril code; those that include tropical cyclone wind are {wind}"
         );
-        return Err(fault(row.line, "unknown-peril", &detail));
+        return Err(fault(row.line, FailureCode::UnknownPeril, &detail));
     }
     Ok(codes.any(|code| is_in(&WIND, code)))
 }

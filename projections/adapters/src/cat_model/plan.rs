@@ -18,7 +18,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
 
 /// Maximum number of events per job.
@@ -74,13 +74,13 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
     if count as u64 * spec.cells_per_track() > CELLS_MAX {
         let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
         let detail = format!("{at_least}{count} tracks with their members exceed the limit of {CELLS_MAX} events");
-        faults.add("/spec/members", "out-of-range", detail, &format!("use `members={most}` or fewer"));
+        faults.add("/spec/members", FailureCode::OutOfRange, detail, &format!("use `members={most}` or fewer"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
         && rates.len() != count
     {
         let detail = format!("got {} rates for {at_least}{count} tracks", rates.len());
-        faults.add("/spec/rates", "length-mismatch", detail, "provide one rate per track, in file order");
+        faults.add("/spec/rates", FailureCode::LengthMismatch, detail, "provide one rate per track, in file order");
     } else if spec.years_simulated.is_some() && are_rates_known {
         let rate = total((0..count).map(|track| spec.cell_rate(track) * spec.cells_per_track() as f64));
         if rate > RATE_MAX {
@@ -88,7 +88,12 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
             let detail = format!(
                 "the total rate of {at_least}{rate:?} events per year exceeds the simulation limit of {RATE_MAX}"
             );
-            faults.add(pointer, "out-of-range", detail, "lower the rates, increase `years`, or omit `years_simulated`");
+            faults.add(
+                pointer,
+                FailureCode::OutOfRange,
+                detail,
+                "lower the rates, increase `years`, or omit `years_simulated`",
+            );
         }
     }
     if parsed.track_nodes_max > TRACK_NODES_MAX as u64 {
@@ -101,7 +106,7 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
             "use `dt_h={}` or more; if this is several storms, name the column of their IDs in `tracks_columns.track`",
             libm::ceil(100.0 * step) / 100.0
         );
-        faults.add("/spec/dt_h", "out-of-range", detail, &fix);
+        faults.add("/spec/dt_h", FailureCode::OutOfRange, detail, &fix);
     }
     faults.finish(Some(()))
 }
@@ -134,7 +139,7 @@ pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn 
 fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
     check_limits(spec, &parsed, true).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
-        Fault::new(code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
+        Fault::new(*code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;
     let grid = Grid::new(spec, parsed.tracks.count);
     let event_ns = event_ns(spec, &parsed);

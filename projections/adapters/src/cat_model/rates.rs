@@ -5,7 +5,7 @@ use crate::npy::{HEADER_BYTES_MAX, Header};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,7 @@ impl Rates {
         let header = Header::of_blob(blobs, &digest)?;
         if header.shape.len() != 1 || header.count() > TRACKS_MAX as u64 {
             let detail = format!("expected a 1-D array of at most {TRACKS_MAX} rates, got shape {:?}", header.shape);
-            return Err(Fault::new("npy-shape", detail));
+            return Err(Fault::new(FailureCode::NpyShape, detail));
         }
         // The file, the decoded rates, and a copy of them while a stage is planned.
         let cause = MemoryCause { pointer: "/spec/rates", fix: "split the tracks across several jobs" };
@@ -49,7 +49,7 @@ impl Rates {
         if let Some(at) = rates.iter().position(|rate| !(0.0..=RATE_MAX).contains(rate)) {
             let detail =
                 format!("the rate at index {at} is {:?}; it must be between 0 and {RATE_MAX} per year", rates[at]);
-            return Err(Fault::new("out-of-range", detail));
+            return Err(Fault::new(FailureCode::OutOfRange, detail));
         }
         Ok(Rates::Each(rates))
     }

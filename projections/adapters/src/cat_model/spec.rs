@@ -9,8 +9,8 @@ use crate::canonical::{canonical, without_minus_zero};
 use crate::faults::Faults;
 use alloc::format;
 use alloc::vec::Vec;
-use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -127,23 +127,33 @@ impl Spec {
         if spec.cells_per_track() == 0 {
             let detail = "the event set is empty because `members` is 0 and `include_original` is false";
             let fix = "set `members=1` or more, or `include_original=true`";
-            faults.add("/spec/members", "out-of-range", detail, fix);
+            faults.add("/spec/members", FailureCode::OutOfRange, detail, fix);
         }
         mapping::check(&spec.tracks_columns, faults);
         if !spec.tracks_columns.is_empty() && matches!(spec.tracks_format, Format::Hurdat2 | Format::Storm) {
             let detail = "the columns of HURDAT2 and STORM files are fixed";
-            faults.add("/spec/tracks_columns", "conflict", detail, "remove `tracks_columns` or `tracks_format`");
+            faults.add(
+                "/spec/tracks_columns",
+                FailureCode::Conflict,
+                detail,
+                "remove `tracks_columns` or `tracks_format`",
+            );
         }
         spec.perturb = spec.perturb.filter(|_| spec.members > 0);
         check_vulnerability(&spec.vulnerability, faults);
         if spec.years.is_some() && spec.rates.is_some() {
-            faults.add("/spec/rates", "conflict", "`years` and `rates` are mutually exclusive", "remove one of them");
+            faults.add(
+                "/spec/rates",
+                FailureCode::Conflict,
+                "`years` and `rates` are mutually exclusive",
+                "remove one of them",
+            );
         }
         faults.check_ascending("/spec/return_periods", &spec.return_periods);
         if canonical(&spec).len() > INLINE_BYTES_MAX {
             let detail = format!("the spec exceeds {INLINE_BYTES_MAX} bytes");
             let fix = "upload the rates as a file with `rates=@rates.npy`, or use `years` instead";
-            faults.add("/spec/rates", "too-large-inline", detail, fix);
+            faults.add("/spec/rates", FailureCode::TooLargeInline, detail, fix);
         }
         Some(spec)
     }
@@ -155,7 +165,7 @@ fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
             let detail = format!("`v_half` ({v_half:?} m/s) must be greater than `v_threshold` ({v_threshold:?} m/s)");
             faults.add(
                 "/spec/vulnerability/v_half",
-                "out-of-range",
+                FailureCode::OutOfRange,
                 detail,
                 "Emanuel (2011) uses `vulnerability.v_threshold=25.7` and `vulnerability.v_half=74.7`",
             );
@@ -163,7 +173,12 @@ fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
         Vulnerability::Table { v, mdr } if v.len() != mdr.len() || v.is_empty() => {
             let detail =
                 format!("`v` and `mdr` must be non-empty and of equal length, got {} and {}", v.len(), mdr.len());
-            faults.add("/spec/vulnerability/mdr", "length-mismatch", detail, "provide one damage ratio per wind speed");
+            faults.add(
+                "/spec/vulnerability/mdr",
+                FailureCode::LengthMismatch,
+                detail,
+                "provide one damage ratio per wind speed",
+            );
         }
         Vulnerability::Table { v, .. } => faults.check_ascending("/spec/vulnerability/v", v),
         Vulnerability::Analytic { .. } => {}

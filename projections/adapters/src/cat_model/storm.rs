@@ -19,6 +19,7 @@ use super::units::TEN_MINUTES;
 use super::wind::{KNOT_MS, NAUTICAL_KM};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 pub const FIELDS_MIN: usize = 10;
@@ -93,7 +94,7 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     match (0..FIELDS_MIN).find(|at| !has(*at)) {
         Some(at) => {
             let detail = format!("column {} of a STORM file must be `{}`", indexes + column(at) + 1, NAMES[at][0]);
-            Err(Fault::new("missing-column", detail))
+            Err(Fault::new(FailureCode::MissingColumn, detail))
         }
         None => Ok(Some(indexes)),
     }
@@ -118,7 +119,7 @@ impl Reader {
         let copies = self.starts.chunk_by(|a, b| (a.id, a.step) == (b.id, b.step)).map(<[_]>::len).max().unwrap_or(1);
         if self.starts.len() > 2 * copies * self.starts.chunk_by(|a, b| a.id == b.id).count() {
             let detail = "the rows of each storm must be contiguous and in the order of their time steps";
-            return Err(Fault::new("not-ascending", detail));
+            return Err(Fault::new(FailureCode::NotAscending, detail));
         }
         self.starts.sort_unstable_by_key(|start| (start.id, start.restarts));
         let recurs = |pair: &&[Start]| pair[0].id == pair[1].id && pair[0].restarts + 1 == pair[1].restarts;
@@ -141,7 +142,7 @@ impl FormatReader for Reader {
         let first = shift(row, indexes);
         if row.len() < first + FIELDS_MIN {
             let detail = format!("expected at least {} fields, found {}", first + FIELDS_MIN, row.len());
-            return Err(fault(row.line, "bad-line", &detail));
+            return Err(fault(row.line, FailureCode::BadLine, &detail));
         }
         let integer =
             |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);

@@ -13,6 +13,7 @@ use crate::warnings::Warnings;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_event::FailureCode;
 
 const CELLS: usize = 180 * 360;
 /// The eye of a real storm is slower than this.
@@ -131,10 +132,10 @@ impl<'a> Survey<'a> {
             self.warnings.count(code, ("track segment", what), format_args!("in the track on line {line}"));
         };
         if km > SPEED_KMH_MAX * to.dt_h {
-            warn("too-fast", "faster than 200 km/h; check the positions, times and storm IDs");
+            warn(FailureCode::TooFast, "faster than 200 km/h; check the positions, times and storm IDs");
         } else if self.files.dt_h.is_some() && near > 0.0 && radii > STEP_RADII_MAX * steps {
             let what = "with time steps longer than the eyewall is wide, which underestimates winds; omit `dt_h`";
-            warn("long-step", what);
+            warn(FailureCode::LongStep, what);
         }
     }
 
@@ -146,7 +147,7 @@ impl<'a> Survey<'a> {
                 "the maximum winds are {ratio:.2} times those typical of the central pressures; if they are not in \
                  knots, name their column `vmax_ms` or `vmax_kmh`"
             );
-            self.warnings.add("unknown-unit", text);
+            self.warnings.add(FailureCode::UnknownUnit, text);
         }
         // A track is within half a cell of a sample, and rounding to whole cells can add one more.
         let reach = REACH_KM / DEGREE_KM + 1.2;
@@ -164,7 +165,7 @@ impl<'a> Survey<'a> {
                 counted(points.into(), "location"),
                 percent(value / total_value)
             );
-            exposure.add("out-of-reach", text);
+            exposure.add(FailureCode::OutOfReach, text);
         }
         [self.warnings, exposure]
     }

@@ -12,7 +12,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 
 pub const ROW_BYTES_MAX: usize = 16 * 1024;
@@ -28,7 +28,7 @@ const MISSING: [f64; 3] = [-99.0, -999.0, -9999.0];
 const MISSING_WORDS: [&str; 8] = ["nan", "na", "n/a", "#n/a", "nat", "null", "none", "-"];
 
 /// Builds an error for a one-based line number.
-pub fn fault(line: u64, code: &'static str, detail: &str) -> Fault {
+pub fn fault(line: u64, code: FailureCode, detail: &str) -> Fault {
     Fault::new(code, format!("line {line}: {detail}"))
 }
 
@@ -44,7 +44,7 @@ pub fn each_row(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64, on_row: RowH
     let bytes = blobs.bytes(digest)?;
     if bytes > TEXT_BYTES_MAX {
         let detail = format!("the file is {bytes} bytes long, which exceeds the limit of {TEXT_BYTES_MAX}");
-        return Err(Fault::new("blob-too-large", detail));
+        return Err(Fault::new(FailureCode::BlobTooLarge, detail));
     }
     let mut rows = Rows::default();
     let mut buffer = Vec::new();
@@ -144,7 +144,7 @@ impl Rows {
             ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
                 let detail =
                     format!("row exceeds {ROW_BYTES_MAX} bytes or {FIELDS_MAX} fields; check for an unclosed quote");
-                return Err(fault(line, "line-too-long", &detail));
+                return Err(fault(line, FailureCode::LineTooLong, &detail));
             }
             ReadRecordResult::Record => {
                 self.emit(line, on_row)?;
@@ -159,11 +159,11 @@ impl Rows {
     fn emit(&mut self, line: u64, on_row: RowHandler<'_>) -> Result<(), Fault> {
         let bytes = &self.row[..self.row_bytes];
         if bytes.iter().fold(false, |found, b| found | (b.is_ascii_control() & !b.is_ascii_whitespace())) {
-            return Err(fault(line, "not-text", "found binary data in a text file"));
+            return Err(fault(line, FailureCode::NotText, "found binary data in a text file"));
         }
         // An unclosed quote would swallow the following rows.
         if !self.quotes.is_multiple_of(2) && bytes.contains(&b'\n') {
-            return Err(fault(line, "unclosed-quote", "unclosed quote on or before this line"));
+            return Err(fault(line, FailureCode::UnclosedQuote, "unclosed quote on or before this line"));
         }
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
         let ranges = starts.zip(&self.ends[..self.fields]).map(|(start, end)| start..*end);
@@ -204,7 +204,7 @@ impl Rows {
             let found = fields.len();
             let expected = self.columns;
             let detail = format!("found {found} fields delimited by spaces, but the first row has {expected}");
-            return Err(fault(line, "bad-line", &detail));
+            return Err(fault(line, FailureCode::BadLine, &detail));
         }
         on_row(&row(fields))
     }
@@ -277,7 +277,8 @@ impl Row<'_> {
     /// Fails with `bad-number` or `not-finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
         let shown = || crate::faults::excerpt(text);
-        let bad = |why: &str| Err(fault(self.line, "bad-number", &format!("`{name}` is `{}`, {why}", shown())));
+        let bad =
+            |why: &str| Err(fault(self.line, FailureCode::BadNumber, &format!("`{name}` is `{}`, {why}", shown())));
         let mut marks = text.bytes().filter(|byte| matches!(byte, b'.' | b','));
         let mark = marks.next().map(char::from);
         let is_comma = mark == Some(',');
@@ -294,7 +295,7 @@ impl Row<'_> {
         if value.is_finite() {
             return Ok(value);
         }
-        Err(fault(self.line, "not-finite", &format!("`{name}` is `{}`, but must be finite", shown())))
+        Err(fault(self.line, FailureCode::NotFinite, &format!("`{name}` is `{}`, but must be finite", shown())))
     }
 
     /// Parses a column as a number in `min..=max`.
@@ -324,7 +325,7 @@ impl Row<'_> {
             return Ok(value);
         }
         let detail = format!("`{name}` is {value:?}; it must be between {min:?} and {max:?}");
-        Err(fault(self.line, "out-of-range", &detail))
+        Err(fault(self.line, FailureCode::OutOfRange, &detail))
     }
 }
 
@@ -332,7 +333,7 @@ impl Row<'_> {
 mod tests {
     use super::*;
 
-    fn rows(chunks: &[&[u8]]) -> Result<Vec<(u64, Vec<String>)>, &'static str> {
+    fn rows(chunks: &[&[u8]]) -> Result<Vec<(u64, Vec<String>)>, FailureCode> {
         let mut rows = Rows::default();
         let mut found = Vec::new();
         let mut on_row = |row: &Row<'_>| {
@@ -389,11 +390,11 @@ mod tests {
         let storm = little("id;🌀\n");
         assert_eq!(rows(&[&storm[..10], &storm[10..]]).expect("reads")[0].1, ["id", "🌀"]);
         for (bytes, code) in [
-            (&b"a,b\n\x00\x01,2\n"[..], "not-text"),
-            (&[b'x'; ROW_BYTES_MAX + 1], "line-too-long"),
-            (b"\x1f\x8b\x08", "not-text"),
-            (b"a,b\n1,\"5 inch\n2,y\n", "unclosed-quote"),
-            (b"a,b\n1,\"5 inch\n2,\"y\"\n3,z\n", "unclosed-quote"),
+            (&b"a,b\n\x00\x01,2\n"[..], FailureCode::NotText),
+            (&[b'x'; ROW_BYTES_MAX + 1], FailureCode::LineTooLong),
+            (b"\x1f\x8b\x08", FailureCode::NotText),
+            (b"a,b\n1,\"5 inch\n2,y\n", FailureCode::UnclosedQuote),
+            (b"a,b\n1,\"5 inch\n2,\"y\"\n3,z\n", FailureCode::UnclosedQuote),
         ] {
             assert_eq!(rows(&[bytes]), Err(code));
         }
@@ -401,7 +402,7 @@ mod tests {
 
     #[test]
     fn decimal_separator_must_be_consistent() {
-        let read = |separator: u8, texts: &[&str]| -> Result<Vec<f64>, &'static str> {
+        let read = |separator: u8, texts: &[&str]| -> Result<Vec<f64>, FailureCode> {
             let decimal_mark = &Cell::new(None);
             let row = Row { line: 1, fields: Vec::new(), separator, decimal_mark };
             texts.iter().map(|text| row.number("x", text).map_err(|fault| fault.code)).collect()
@@ -415,9 +416,9 @@ mod tests {
             (b'\t', &["1,000,000"]),
             (b',', &["x"]),
         ] {
-            assert_eq!(read(separator, texts), Err("bad-number"), "{texts:?}");
+            assert_eq!(read(separator, texts), Err(FailureCode::BadNumber), "{texts:?}");
         }
-        assert_eq!(read(b',', &["inf"]), Err("not-finite"));
+        assert_eq!(read(b',', &["inf"]), Err(FailureCode::NotFinite));
     }
 
     #[test]

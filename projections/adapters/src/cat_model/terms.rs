@@ -10,6 +10,7 @@ use super::table::{Row, fault};
 use crate::warnings::Warnings;
 use alloc::format;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// Maximum number of steps across all locations.
@@ -135,7 +136,7 @@ impl Columns {
         let term = |[amount, kind]: [Option<usize>; 2]| match number(kind, 2.0)?.unwrap_or(0.0) {
             0.0 => Ok((number(amount, f64::MAX)?, 0)),
             kind @ (1.0 | 2.0) => Ok((number(amount, 1.0)?, kind as u8)),
-            _ => Err(fault(row.line, "out-of-range", "the type of a deductible or limit must be 0, 1 or 2")),
+            _ => Err(fault(row.line, FailureCode::OutOfRange, "the type of a deductible or limit must be 0, 1 or 2")),
         };
         let mut warn = |code, what| warnings.count(code, ("location", what), format_args!("on line {}", row.line));
         // `pending` is the value of the coverages without terms of their own, which enters at the next cumulative step.
@@ -154,7 +155,10 @@ impl Columns {
                 (Some(fraction), 2) => step.deductible = fraction * covered,
                 (Some(amount), _) => {
                     if amount > 0.0 && amount < 1.0 && covered >= 1000.0 {
-                        warn("unknown-unit", "with a deductible below 1, taken as an amount and not as a fraction");
+                        warn(
+                            FailureCode::UnknownUnit,
+                            "with a deductible below 1, taken as an amount and not as a fraction",
+                        );
                     }
                     step.deductible = amount;
                 }
@@ -163,11 +167,13 @@ impl Columns {
             let is_cover = level.limit[0].is_some_and(|at| header.names()[at] == "cover");
             match term(level.limit)? {
                 (Some(0.0), _) if is_cover => {
-                    warn("no-cover", "with a `cover` of 0, and so without gross loss");
+                    warn(FailureCode::NoCover, "with a `cover` of 0, and so without gross loss");
                     step.limit = 0.0;
                 }
                 (None | Some(0.0), _) => {}
-                (Some(_), 1) => warn("ignored-terms", "with a limit in percent of the loss, which is not applied"),
+                (Some(_), 1) => {
+                    warn(FailureCode::IgnoredTerms, "with a limit in percent of the loss, which is not applied")
+                }
                 (Some(fraction), 2) => step.limit = fraction * covered,
                 (Some(amount), _) => step.limit = amount,
             }

@@ -11,6 +11,7 @@ use super::tracks::STEP_H_MAX;
 use super::units::{AIR_PRESSURE, Column, RADIUS, WIND};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 #[derive(Debug)]
@@ -49,7 +50,9 @@ impl Columns {
         let is_ignored = |at: &usize| !used.contains(at) && !matches!(&*header.names()[*at], "" | "name" | "basin");
         let ignored: Vec<usize> = (0..header.names().len()).filter(is_ignored).collect();
         if !ignored.is_empty() {
-            builder.warnings.add("ignored-column", format!("ignored track columns: {}", header.listed(&ignored)));
+            builder
+                .warnings
+                .add(FailureCode::IgnoredColumn, format!("ignored track columns: {}", header.listed(&ignored)));
         }
         Ok(Columns { header, needed, others, year })
     }
@@ -76,7 +79,7 @@ impl FormatReader for Reader {
         let track = row.field(track);
         // pandas writes integers as `3.0` if their column has missing values.
         let Ok(number) = row.field(node).trim_end_matches(".0").parse::<u64>() else {
-            return Err(fault(row.line, "bad-number", "`node` must be a non-negative integer"));
+            return Err(fault(row.line, FailureCode::BadNumber, "`node` must be a non-negative integer"));
         };
         let first = !builder.is_current(track);
         if first {
@@ -88,11 +91,11 @@ impl FormatReader for Reader {
                 "node {number} follows node {}; nodes must be numbered consecutively within a track",
                 self.node
             );
-            return Err(fault(row.line, "not-ascending", &detail));
+            return Err(fault(row.line, FailureCode::NotAscending, &detail));
         }
         self.node = number;
         let step = if first { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
-        let Some(step) = step else { return Err(fault(row.line, "bad-number", "`dt_h` is missing")) };
+        let Some(step) = step else { return Err(fault(row.line, FailureCode::BadNumber, "`dt_h` is missing")) };
         let other = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
         let lat = row.optional("lat", lat, -90.0, 90.0)?;
         let lon = row.optional("lon", lon, -180.0, 360.0)?;

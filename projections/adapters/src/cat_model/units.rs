@@ -9,6 +9,7 @@ use super::wind::{KNOT_MS, NAUTICAL_KM};
 use crate::faults::excerpt;
 use alloc::format;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 
 /// Ratio of the 10-minute to the 1-minute sustained wind.
@@ -107,7 +108,7 @@ impl Column {
             let known: Vec<&str> = self.quantity.units.iter().map(|(names, _)| names[0]).collect();
             let detail = format!("unknown unit `{}`; expected one of {}", excerpt(text), known.join(", "));
             let unit = self.quantity.unit(&normalized(text));
-            self.unit = Some(unit.ok_or_else(|| fault(row.line, "unknown-unit", &detail))?);
+            self.unit = Some(unit.ok_or_else(|| fault(row.line, FailureCode::UnknownUnit, &detail))?);
         }
         Ok(())
     }

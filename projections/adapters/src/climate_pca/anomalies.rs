@@ -10,7 +10,7 @@ use crate::npy::Dtype;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 
 /// The mean of a point that is missing in some samples. That of a point that is missing in all is NaN.
@@ -64,7 +64,7 @@ impl<'a> Anomalies<'a> {
     /// Reads the catalog.
     pub fn open(matrix: &'a Matrix, blobs: &dyn Blobs) -> Result<Anomalies<'a>, Fault> {
         let catalog = postcard::from_bytes(&blobs.whole(&matrix.catalog, u64::MAX)?);
-        let catalog = catalog.map_err(|_| Fault::new("blob-unreadable", "the catalog is malformed"))?;
+        let catalog = catalog.map_err(|_| Fault::new(FailureCode::BlobUnreadable, "the catalog is malformed"))?;
         let starts = matrix.pieces.iter().scan(0, |end, piece| Some(core::mem::replace(end, *end + piece.samples)));
         Ok(Anomalies { matrix, catalog, starts: starts.collect() })
     }

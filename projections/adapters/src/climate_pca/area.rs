@@ -14,7 +14,7 @@ use crate::npy;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, SpecFault};
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +53,8 @@ impl AreaFile {
             if self.selection.var.is_some() {
                 return Err(fault("a `.npy` file has no variables", "remove `area_var`, and use `area=@area.npy`"));
             }
-            let (axes, values) = array_on(grid, blob, ("area", "bad-area"), blobs).map_err(|f| f.at(POINTER))?;
+            let (axes, values) =
+                array_on(grid, blob, ("area", FailureCode::BadArea), blobs).map_err(|f| f.at(POINTER))?;
             return spread(grid, &axes, &values);
         }
         let (header, source) = cf::open(blobs, blob, *format, &self.selection).map_err(|fault| SpecFault {
@@ -72,7 +73,7 @@ pub fn reworded(advice: &str) -> String {
 }
 
 fn fault(detail: impl Into<String>, fix: &str) -> SpecFault {
-    field_fault(POINTER, "bad-area", detail, fix)
+    field_fault(POINTER, FailureCode::BadArea, detail, fix)
 }
 
 /// Reads a `.npy` file with one `noun` per grid row or grid point. Returns the axes that it spans, and its values.
@@ -82,7 +83,7 @@ fn fault(detail: impl Into<String>, fix: &str) -> SpecFault {
 pub fn array_on(
     grid: &Grid,
     blob: &Digest,
-    (noun, code): (&str, &'static str),
+    (noun, code): (&str, FailureCode),
     blobs: &dyn Blobs,
 ) -> Result<(Vec<usize>, Vec<f64>), FileFault> {
     let header = npy::Header::of_blob(blobs, blob)?;

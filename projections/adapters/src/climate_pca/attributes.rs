@@ -9,6 +9,7 @@ use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use serde::{Deserialize, Serialize};
 
 /// NetCDF's default fill value for `float` and `double`: 0x1.ep+122.
@@ -83,13 +84,17 @@ impl Decoding {
     pub fn of(variable: &Variable) -> Result<(Decoding, Vec<String>), FileFault> {
         let name = excerpt(&variable.name);
         let Some(number) = variable.kind else {
-            return Err(FileFault::new("not-numeric", format!("`{name}` is not numeric"), "choose a numeric variable"));
+            return Err(FileFault::new(
+                FailureCode::NotNumeric,
+                format!("`{name}` is not numeric"),
+                "choose a numeric variable",
+            ));
         };
         let is_long =
             |name| matches!(variable.attribute(name), Some(AttributeValue::Numbers(_, all)) if all.len() > MISSING_MAX);
         if is_long("_FillValue") || is_long("missing_value") {
             let detail = format!("`{name}` declares more than {MISSING_MAX} fill and missing values");
-            return Err(FileFault::new("too-many-fill-values", detail, "use a single `_FillValue` per file"));
+            return Err(FileFault::new(FailureCode::TooManyFillValues, detail, "use a single `_FillValue` per file"));
         }
         let unsigned = match number {
             Number::BigI8 => Some(Number::BigU8),
@@ -214,7 +219,7 @@ fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileF
         Some(_) => {
             let detail = format!("`{name}` of `{}` must be a single finite number", excerpt(&variable.name));
             let fix = "fix the attribute with `ncatted` or through xarray's `encoding`";
-            Err(FileFault::new("bad-packing", detail, fix))
+            Err(FileFault::new(FailureCode::BadPacking, detail, fix))
         }
     };
     let scale = number("scale_factor")?;

@@ -12,7 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, SpecFault};
 use serde::{Deserialize, Serialize};
 
@@ -68,8 +68,11 @@ impl Catalog {
         let samples = files.iter().map(|file| file.samples).sum::<u64>();
         let points = grid.points();
         if !(2..=SAMPLES_MAX).contains(&samples) {
-            let (code, fix) =
-                if samples < 2 { ("too-few-samples", "add files") } else { ("too-large", "use fewer samples") };
+            let (code, fix) = if samples < 2 {
+                (FailureCode::TooFewSamples, "add files")
+            } else {
+                (FailureCode::TooLarge, "use fewer samples")
+            };
             let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
             return Err(field_fault(members.pointer(), code, detail, fix));
         }
@@ -84,7 +87,7 @@ impl Catalog {
         let lost = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
         if lost >= samples {
             let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
-            return Err(field_fault("/spec/ddof", "out-of-range", detail, "set `ddof=1`, or add samples"));
+            return Err(field_fault("/spec/ddof", FailureCode::OutOfRange, detail, "set `ddof=1`, or add samples"));
         }
         let given = match &spec.lat {
             Some(Latitude::Blob(blob)) => Some(latitudes_of(blob, &grid, blobs).map_err(|f| f.at("/spec/lat"))?),
@@ -141,7 +144,7 @@ impl Catalog {
 
 /// Builds the error that a warning becomes under `strict`.
 pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
-    field_fault(members.pointer(), "strict-warning", warning, "correct the files, or set `strict=false`")
+    field_fault(members.pointer(), FailureCode::StrictWarning, warning, "correct the files, or set `strict=false`")
 }
 
 /// Compares each member with the first. Returns their spans, and the warnings about individual files.
@@ -197,43 +200,58 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
     if samples == groups {
         let detail = "every sample would be its own mean, so all anomalies would be zero";
         let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
-        return Err(field_fault(members.pointer(), "too-few-samples", detail, fix));
+        return Err(field_fault(members.pointer(), FailureCode::TooFewSamples, detail, fix));
     }
     let trends = u64::from(spec.detrend) * if spec.center == Center::Member { members.files.len() as u64 } else { 1 };
     let coefficients = groups + trends;
     if samples <= coefficients {
         let detail = format!("{samples} samples leave no anomalies once the means and trends are removed");
-        return Err(field_fault("/spec/detrend", "too-few-samples", detail, "add samples, or set `detrend=false`"));
+        return Err(field_fault(
+            "/spec/detrend",
+            FailureCode::TooFewSamples,
+            detail,
+            "add samples, or set `detrend=false`",
+        ));
     }
     let most = (samples - coefficients).min(points);
     let size = Size { samples, points, groups, trends, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(most)) };
     if size.modes > most {
         let detail = format!("{samples} samples and {points} grid points allow at most {most} modes after centering");
-        return Err(field_fault("/spec/modes", "out-of-range", detail, format!("set `modes={most}`")));
+        return Err(field_fault("/spec/modes", FailureCode::OutOfRange, detail, format!("set `modes={most}`")));
     }
     if coefficients * points > MEANS_MAX {
         let detail = format!(
             "{coefficients} means and trends at each of {points} grid points exceed the limit of {MEANS_MAX} in total"
         );
         let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
-        return Err(field_fault(members.pointer(), "too-large", detail, fix));
+        return Err(field_fault(members.pointer(), FailureCode::TooLarge, detail, fix));
     }
     let needed = memory::solver_bytes(size) >> 20;
     let limit = memory::SOLVER_BYTES_MAX >> 20;
     if needed > limit {
         let detail = format!("{} modes of this field need {needed} MiB of memory; the limit is {limit}", size.modes);
-        return Err(field_fault("/spec/modes", "too-large", detail, "request fewer modes, or use a coarser grid"));
+        return Err(field_fault(
+            "/spec/modes",
+            FailureCode::TooLarge,
+            detail,
+            "request fewer modes, or use a coarser grid",
+        ));
     }
     if spec.wants(Output::Reconstruction) && members.files.len() > MEMBERS_MAX {
         let detail = format!("`reconstruction` writes one file per member, and is limited to {MEMBERS_MAX} members");
-        return Err(field_fault("/spec/outputs", "too-large", detail, "set `outputs=eigenvalues,eofs,pcs,netcdf`"));
+        return Err(field_fault(
+            "/spec/outputs",
+            FailureCode::TooLarge,
+            detail,
+            "set `outputs=eigenvalues,eofs,pcs,netcdf`",
+        ));
     }
     Ok(size)
 }
 
 /// Reads the latitudes of each grid row or grid point from a `.npy` file.
 fn latitudes_of(blob: &Digest, grid: &Grid, blobs: &dyn Blobs) -> Result<Coordinate, FileFault> {
-    let (axes, values) = area::array_on(grid, blob, ("latitude", "lat-length"), blobs)?;
+    let (axes, values) = area::array_on(grid, blob, ("latitude", FailureCode::LatLength), blobs)?;
     Ok(Coordinate { name: "lat".into(), units: "degrees_north".into(), axes, values })
 }
 
@@ -250,7 +268,7 @@ fn weights(
         match (spec.weights, spec.lat) {
             (Some(Weights::None), _) => {}
             (None, None) => warnings.extend(is_netcdf.then(|| format!("no area weighting without latitudes; {fix}"))),
-            _ => return Err(field_fault("/spec/lat", "no-latitude", "the files have no latitudes", fix)),
+            _ => return Err(field_fault("/spec/lat", FailureCode::NoLatitude, "the files have no latitudes", fix)),
         }
         return Ok(vec![1.0; grid.points() as usize]);
     };
@@ -261,7 +279,7 @@ fn weights(
         let detail = format!("`{}` contains {invalid:?}; a latitude must be between -90 and 90", latitude.name);
         return Err(field_fault(
             "/spec/lat",
-            "lat-out-of-range",
+            FailureCode::LatOutOfRange,
             detail,
             "provide degrees north, as in `lat=@lat.npy`",
         ));

@@ -15,7 +15,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, SpecFault};
 
 /// Maximum number of names listed in an error.
@@ -138,7 +138,7 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
     let rank = array.shape.len();
     if !(2..=1 + AXES_MAX).contains(&rank) || array.shape.contains(&0) {
         let detail = format!("expected a time axis and 1 to {AXES_MAX} spatial axes, got shape {:?}", array.shape);
-        return Err(file_fault("wrong-rank", detail, "reshape the array so that samples are the first axis"));
+        return Err(file_fault(FailureCode::WrongRank, detail, "reshape the array so that samples are the first axis"));
     }
     let axes: Vec<(String, u64)> = (0..rank).map(|axis| (format!("dim_{axis}"), array.shape[axis])).collect();
     let grid = Grid { axes: axes[1..].to_vec(), latitude: None, longitude: None, others: Vec::new() };
@@ -168,7 +168,7 @@ fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
         "got {samples} samples and {} grid points; the limits are {SAMPLES_MAX} and {POINTS_MAX}",
         grid.points()
     );
-    Err(file_fault("too-large", detail, "use a coarser grid, a smaller region or fewer samples"))
+    Err(file_fault(FailureCode::TooLarge, detail, "use a coarser grid, a smaller region or fewer samples"))
 }
 
 /// Describes the variable `name` of a NetCDF file, or its only field.
@@ -184,7 +184,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let variable = &header.variables[index];
     let shape = header.shape(variable);
     let name = excerpt(&variable.name);
-    let wrong_rank = |what: &str, fix| file_fault("wrong-rank", format!("`{name}` has shape {shape:?}: {what}"), fix);
+    let wrong_rank =
+        |what: &str, fix| file_fault(FailureCode::WrongRank, format!("`{name}` has shape {shape:?}: {what}"), fix);
     let other = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
     if !(1..=RANK_MAX).contains(&shape.len()) || shape.contains(&0) || has_repeats(&variable.dimensions) {
         return Err(wrong_rank("it is not a field", other));
@@ -281,7 +282,7 @@ fn named_field(header: &Header, name: &str) -> Result<usize, SpecFault> {
             Some(near) => format!("did you mean `var={}`?", excerpt(near)),
             None => format!("available variables: {}", listed(header.variables.iter())),
         };
-        field_fault("/spec/var", "unknown-variable", format!("there is no variable `{}`", excerpt(name)), fix)
+        field_fault("/spec/var", FailureCode::UnknownVariable, format!("there is no variable `{}`", excerpt(name)), fix)
     })
 }
 
@@ -308,7 +309,7 @@ fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
             format!("choose one, as in `var={}`", excerpt(&header.variables[first].name)),
         ),
     };
-    Err(field_fault("/spec/var", "unknown-variable", detail, fix))
+    Err(field_fault("/spec/var", FailureCode::UnknownVariable, detail, fix))
 }
 
 /// A variable and its possible coordinates.

@@ -16,7 +16,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::Range;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,12 @@ fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     let total: u64 = sizes.iter().sum();
     if total > INPUT_BYTES_MAX {
         let detail = format!("the files have {total} bytes in total; the limit is {INPUT_BYTES_MAX}");
-        return Err(field_fault(members.pointer(), "too-large", detail, "extract the variable, or use a coarser grid"));
+        return Err(field_fault(
+            members.pointer(),
+            FailureCode::TooLarge,
+            detail,
+            "extract the variable, or use a coarser grid",
+        ));
     }
     Ok(sizes)
 }
@@ -244,7 +249,7 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
         pieces.extend(listing.pieces);
         if pieces.len() > PIECES_MAX {
             let detail = format!("the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB", PIECE_BYTES_MAX >> 20);
-            return Err(Fault::new("too-large", detail));
+            return Err(Fault::new(FailureCode::TooLarge, detail));
         }
     }
     let catalog =

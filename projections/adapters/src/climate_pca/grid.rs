@@ -8,6 +8,7 @@ use crate::encoding::at_most;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_event::FailureCode;
 use forge_projections::adapter::SpecFault;
 use serde::{Deserialize, Serialize};
 
@@ -163,18 +164,20 @@ impl Grid {
         let is_moved = |(at, name): (usize, &String)| ours.0.contains(name) && ours.0[at] != *name;
         if ours.1 != theirs.1 || theirs.0.iter().enumerate().any(is_moved) {
             let detail = format!("its grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
-            return differs("shape-differs", detail);
+            return differs(FailureCode::ShapeDiffers, detail);
         }
         let mut pairs = vec![
-            ("lat-differs", "latitudes", self.latitude.as_ref(), other.latitude.as_ref()),
-            ("lon-differs", "longitudes", self.longitude.as_ref(), other.longitude.as_ref()),
+            (FailureCode::LatDiffers, "latitudes", self.latitude.as_ref(), other.latitude.as_ref()),
+            (FailureCode::LonDiffers, "longitudes", self.longitude.as_ref(), other.longitude.as_ref()),
         ];
         let others = 0..self.others.len().max(other.others.len());
-        pairs.extend(others.map(|at| ("coordinate-differs", "coordinates", self.others.get(at), other.others.get(at))));
+        pairs.extend(
+            others.map(|at| (FailureCode::CoordinateDiffers, "coordinates", self.others.get(at), other.others.get(at))),
+        );
         for (code, what, ours, theirs) in pairs {
             match (ours, theirs) {
                 (None, None) => {}
-                (Some(ours), Some(theirs)) if self.are_near(ours, other, theirs, code == "lon-differs") => {}
+                (Some(ours), Some(theirs)) if self.are_near(ours, other, theirs, code == FailureCode::LonDiffers) => {}
                 (Some(named), _) | (_, Some(named)) => {
                     return differs(code, format!("its {what} (`{}`) do not match those of earlier files", named.name));
                 }

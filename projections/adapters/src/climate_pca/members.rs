@@ -6,7 +6,7 @@ use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// Maximum number of files in a manifest.
@@ -23,12 +23,12 @@ pub struct Members {
 }
 
 /// Builds an error in a field of the spec, such as `/spec/var`.
-pub fn field_fault(pointer: &str, code: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> SpecFault {
+pub fn field_fault(pointer: &str, code: FailureCode, detail: impl Into<String>, fix: impl Into<String>) -> SpecFault {
     SpecFault { pointer: pointer.into(), code, detail: detail.into(), fix: Some(fix.into()) }
 }
 
 /// Builds an error in the input files, whose pointer [`Members`] fills in.
-pub fn file_fault(code: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> SpecFault {
+pub fn file_fault(code: FailureCode, detail: impl Into<String>, fix: impl Into<String>) -> SpecFault {
     field_fault("", code, detail, fix)
 }
 
@@ -68,18 +68,25 @@ impl Members {
             blobs.whole(manifest, MANIFEST_BYTES_MAX)
         };
         let bytes = read().map_err(|error| fault(error.code, error.detail))?;
-        let text = str::from_utf8(&bytes).map_err(|_| fault("bad-manifest", "the manifest is not UTF-8".into()))?;
+        let text =
+            str::from_utf8(&bytes).map_err(|_| fault(FailureCode::BadManifest, "the manifest is not UTF-8".into()))?;
         let mut files = Vec::new();
         let lines = (1u64..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()).take(FILES_MAX + 1) {
             let (digest, name) = line.split_once(' ').unwrap_or((line, ""));
-            let malformed = |_| fault("bad-manifest", format!("line {number}: `{}` is not a digest", excerpt(digest)));
+            let malformed =
+                |_| fault(FailureCode::BadManifest, format!("line {number}: `{}` is not a digest", excerpt(digest)));
             let name = name.trim_start().chars().filter(|c| !c.is_control()).take(NAME_CHARS_MAX).collect();
             files.push((digest.parse().map_err(malformed)?, name));
         }
         if !(1..=FILES_MAX).contains(&files.len()) {
             let detail = format!("a manifest must list 1 to {FILES_MAX} files");
-            return Err(field_fault("/spec/manifest", "out-of-range", detail, "join files with `cdo mergetime`"));
+            return Err(field_fault(
+                "/spec/manifest",
+                FailureCode::OutOfRange,
+                detail,
+                "join files with `cdo mergetime`",
+            ));
         }
         Ok(Members { files, is_manifest: true })
     }

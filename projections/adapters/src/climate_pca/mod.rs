@@ -45,7 +45,7 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
     ShardCosts, SpecFault, UploadLimit,
@@ -55,50 +55,53 @@ use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
 
 /// Codes of errors in an input file, whose messages include the fix.
-pub const FILE_FAULTS: [&str; 19] = [
-    "bad-area",
-    "bad-packing",
-    "coordinate-differs",
-    "infinite-value",
-    "lat-differs",
-    "lon-differs",
-    "netcdf-header-too-long",
-    "netcdf-malformed",
-    "netcdf-truncated",
-    "netcdf-unreadable",
-    "not-netcdf",
-    "not-npy",
-    "not-numeric",
-    "shape-differs",
-    "too-large",
-    "too-many-fill-values",
-    "unknown-variable",
-    "value-too-large",
-    "wrong-rank",
+pub const FILE_FAULTS: [FailureCode; 19] = [
+    FailureCode::BadArea,
+    FailureCode::BadPacking,
+    FailureCode::CoordinateDiffers,
+    FailureCode::InfiniteValue,
+    FailureCode::LatDiffers,
+    FailureCode::LonDiffers,
+    FailureCode::NetcdfHeaderTooLong,
+    FailureCode::NetcdfMalformed,
+    FailureCode::NetcdfTruncated,
+    FailureCode::NetcdfUnreadable,
+    FailureCode::NotNetcdf,
+    FailureCode::NotNpy,
+    FailureCode::NotNumeric,
+    FailureCode::ShapeDiffers,
+    FailureCode::TooLarge,
+    FailureCode::TooManyFillValues,
+    FailureCode::UnknownVariable,
+    FailureCode::ValueTooLarge,
+    FailureCode::WrongRank,
 ];
 
 /// Ways in which a NetCDF-4 file makes its reader fail on any agent, each with advice for the user.
-const SANDBOX_FAULTS: [(&str, &str); 4] = [
-    ("crashed", "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again"),
+const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
     (
-        "out-of-memory",
+        FailureCode::Crashed,
+        "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again",
+    ),
+    (
+        FailureCode::OutOfMemory,
         "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
     ),
     (
-        "scratch-limit",
+        FailureCode::ScratchLimit,
         "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
     ),
-    ("time-limit", "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
+    (FailureCode::TimeLimit, "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
 ];
 /// Faults in the values of a field, with the advice for each.
-const DATA_FAULTS: [(&str, &str); 7] = [
-    ("all-masked", "remove the samples that are entirely missing"),
-    ("infinite-value", "mark missing data with NaN, or set `mask=fill`"),
-    ("mask-differs", "set `strict=false`"),
-    ("not-converged", "request fewer modes"),
-    ("rank-deficient", "check that `var` varies in time, or request fewer modes"),
-    ("too-large", "split large files by time, or use a coarser grid or fewer samples"),
-    ("value-too-large", "if it is a fill value, declare it as `_FillValue`"),
+const DATA_FAULTS: [(FailureCode, &str); 7] = [
+    (FailureCode::AllMasked, "remove the samples that are entirely missing"),
+    (FailureCode::InfiniteValue, "mark missing data with NaN, or set `mask=fill`"),
+    (FailureCode::MaskDiffers, "set `strict=false`"),
+    (FailureCode::NotConverged, "request fewer modes"),
+    (FailureCode::RankDeficient, "check that `var` varies in time, or request fewer modes"),
+    (FailureCode::TooLarge, "split large files by time, or use a coarser grid or fewer samples"),
+    (FailureCode::ValueTooLarge, "if it is a fill value, declare it as `_FillValue`"),
 ];
 
 /// Adapter for the `climate_pca` kind.
@@ -178,13 +181,13 @@ impl Adapter for ClimatePca {
         known
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
+    fn is_permanent(&self, code: FailureCode) -> bool {
         FILE_FAULTS.contains(&code)
-            || code.starts_with("npy-")
+            || crate::npy::FAULTS.contains(&code)
             || SANDBOX_FAULTS.iter().any(|(known, _)| *known == code)
     }
 
-    fn advice(&self, code: &str) -> &'static str {
+    fn advice(&self, code: FailureCode) -> &'static str {
         let mut all = SANDBOX_FAULTS.iter().chain(&DATA_FAULTS);
         all.find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }

@@ -7,7 +7,7 @@ use super::spec::Spec;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 
 /// A residual above this fraction of its eigenvalue is reported. It bounds the relative error of the eigenvalue.
@@ -24,7 +24,7 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
     let solution = Solution::open(blobs, solution, catalog.size)?;
     let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let Some((largest, _)) = pairs.first() else {
-        return Err(Fault::new("rank-deficient", "all anomalies are zero"));
+        return Err(Fault::new(FailureCode::RankDeficient, "all anomalies are zero"));
     };
     let mut warnings = Vec::new();
     if let Some(modes) = spec.modes.filter(|modes| *modes > solution.modes) {
@@ -36,7 +36,7 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, pairs[at].1 / pairs[at].0))
     };
     if let Some(detail) = unconverged(RESIDUAL_MAX) {
-        return Err(Fault::new("not-converged", detail));
+        return Err(Fault::new(FailureCode::NotConverged, detail));
     }
     warnings.extend(unconverged(RESIDUAL_WARNING));
     // The largest eigenvalue of uniform rounding errors alone is at the edge of the Marchenko-Pastur distribution.

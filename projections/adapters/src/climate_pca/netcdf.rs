@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, MemoryCause};
 
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
@@ -29,11 +29,11 @@ pub const TAG_ATTRIBUTE: u32 = 12;
 
 fn malformed(what: &str) -> FileFault {
     let detail = format!("malformed NetCDF header: {what}");
-    FileFault::new("netcdf-malformed", detail, "rewrite the file with `nccopy in.nc out.nc`")
+    FileFault::new(FailureCode::NetcdfMalformed, detail, "rewrite the file with `nccopy in.nc out.nc`")
 }
 
 fn truncated() -> FileFault {
-    FileFault::new("netcdf-truncated", "the NetCDF file is truncated", "upload the complete file")
+    FileFault::new(FailureCode::NetcdfTruncated, "the NetCDF file is truncated", "upload the complete file")
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -211,7 +211,7 @@ impl HeaderReader<'_> {
         let end = end.ok_or_else(truncated)?;
         if end as u64 > HEADER_BYTES_MAX {
             let detail = format!("the header exceeds {HEADER_BYTES_MAX} bytes");
-            return Err(FileFault::new("netcdf-header-too-long", detail, "remove unneeded attributes"));
+            return Err(FileFault::new(FailureCode::NetcdfHeaderTooLong, detail, "remove unneeded attributes"));
         }
         while self.bytes.len() < end {
             if end as u64 > SMALL_HEADER_BYTES_MAX {
@@ -248,7 +248,7 @@ impl HeaderReader<'_> {
 
     fn magic(&mut self) -> Result<u8, FileFault> {
         let fix = "convert it to NetCDF with xarray's `to_netcdf`, `cdo -f nc4 copy` or `nccopy`";
-        let not_netcdf = |detail: &str| FileFault::new("not-netcdf", detail, fix);
+        let not_netcdf = |detail: &str| FileFault::new(FailureCode::NotNetcdf, detail, fix);
         match self.take(4).map_err(|_| not_netcdf("the file is too short to be NetCDF"))? {
             [b'C', b'D', b'F', version @ (1 | 2 | 5)] => Ok(*version),
             b"GRIB" => Err(not_netcdf("expected NetCDF, found GRIB")),

@@ -18,7 +18,7 @@ use crate::shard_size::cells_per_shard;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
 /// Maximum number of shards in the mean stage, and of tiles along a side of the Gram matrix. Plans list their results.
@@ -181,10 +181,10 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
     if !means.iter().any(|mean| mean.is_finite()) {
         let cause = warning.unwrap_or_else(|| "all values are missing".into());
         let detail = format!("no grid point is left: {cause}");
-        return Err(Fault::new("all-masked", detail));
+        return Err(Fault::new(FailureCode::AllMasked, detail));
     }
     match warning {
-        Some(warning) if spec.strict => Err(Fault::new("mask-differs", warning)),
+        Some(warning) if spec.strict => Err(Fault::new(FailureCode::MaskDiffers, warning)),
         warning => Ok(warning),
     }
 }

@@ -5,7 +5,7 @@ use crate::faults::Faults;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -147,26 +147,31 @@ impl Spec {
         match (&spec.members, spec.manifest) {
             (None, None) => {
                 let detail = "either `members` or `manifest` is required";
-                faults.add("/spec/members", "missing-field", detail, "add `members=@sst.nc`");
+                faults.add("/spec/members", FailureCode::MissingField, detail, "add `members=@sst.nc`");
             }
             (Some(_), Some(_)) => {
                 let detail = "`members` and `manifest` cannot be combined";
-                faults.add("/spec/manifest", "not-applicable", detail, "remove one of them");
+                faults.add("/spec/manifest", FailureCode::NotApplicable, detail, "remove one of them");
             }
             _ => {}
         }
         if spec.weights.is_some() && spec.has_areas() {
-            faults.add("/spec/weights", "conflict", "`weights` cannot be combined with cell areas", "remove `weights`");
+            faults.add(
+                "/spec/weights",
+                FailureCode::Conflict,
+                "`weights` cannot be combined with cell areas",
+                "remove `weights`",
+            );
         }
         for (pointer, name) in [("/spec/var", &spec.var), ("/spec/area_var", &spec.area_var)] {
             let Some(name) = name.as_ref().filter(|name| !(1..=NAME_BYTES_MAX).contains(&name.len())) else { continue };
             let detail = format!("the variable name must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
-            faults.add(pointer, "out-of-range", detail, "use a variable name listed by `ncdump -h`");
+            faults.add(pointer, FailureCode::OutOfRange, detail, "use a variable name listed by `ncdump -h`");
         }
         for (i, output) in spec.outputs.iter().enumerate() {
             if spec.outputs[..i].contains(output) {
                 let pointer = format!("/spec/outputs/{i}");
-                faults.add(pointer, "duplicate", "this output is listed twice", "remove the duplicate");
+                faults.add(pointer, FailureCode::Duplicate, "this output is listed twice", "remove the duplicate");
             }
         }
         spec.outputs.sort_unstable();

@@ -10,6 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_event::FailureCode;
 use forge_projections::adapter::SpecFault;
 
 /// Returns the times of all samples, or `None` unless all members have comparable ones.
@@ -87,7 +88,9 @@ pub fn groups(
                 (_, None) => {
                     let detail = "removing the seasonal cycle requires a time coordinate";
                     let fix = "add one with units such as \"days since 1970-01-01\", or set `deseasonalize=none`";
-                    return Err(members.blame(index, field_fault("/spec/deseasonalize", "no-time", detail, fix)));
+                    return Err(
+                        members.blame(index, field_fault("/spec/deseasonalize", FailureCode::NoTime, detail, fix))
+                    );
                 }
             };
             let next = known.len() as u32;
@@ -141,7 +144,12 @@ pub fn trend_times(
         (fitted, rest) = rest.split_at(if size.trends > 1 { file.samples } else { size.samples } as usize);
         if fitted.iter().all(|time| *time == 0.0) {
             let detail = "a trend requires samples at different times that share a mean";
-            let fault = field_fault("/spec/detrend", "no-time", detail, "use a longer record, or set `detrend=false`");
+            let fault = field_fault(
+                "/spec/detrend",
+                FailureCode::NoTime,
+                detail,
+                "use a longer record, or set `detrend=false`",
+            );
             return Err(if size.trends > 1 { members.blame(index, fault) } else { fault });
         }
     }

@@ -6,7 +6,7 @@
 use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX};
 use crate::encoding;
 use alloc::vec::Vec;
-use forge_event::{Digest, LeaseId};
+use forge_event::{Digest, FailureCode, LeaseId};
 use forge_projections::adapter::{Blobs, EntryKind, Fault, TreeEntry};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
 
 /// Returns the entries of a checkpoint, whose paths have yet to be validated.
 pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
-    let invalid = || Fault::new("bad-checkpoint", alloc::format!("blob {digest} is not a checkpoint"));
+    let invalid = || Fault::new(FailureCode::BadCheckpoint, alloc::format!("blob {digest} is not a checkpoint"));
     let end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
     let mut offset = [0; 8];
     blobs.read(digest, end, &mut offset)?;

@@ -9,7 +9,7 @@ use super::needs::{self, NEEDS_BYTES_MAX, Need};
 use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
-use super::task_input::{INPUT_MISSING, TaskInput, TaskPath};
+use super::task_input::{TaskInput, TaskPath};
 use super::tasks::{Extent, Layout, Parameter, coordinates, number, task_seed};
 use super::template::{Source, Template, Unknown, Values};
 use crate::faults::{Faults, excerpt, suggestion};
@@ -19,7 +19,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Column, Fault, Inputs, SpecFault, TaskNeeds, TreeEntry};
 
 /// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
@@ -256,7 +256,12 @@ pub(super) fn check(
         known(Template::parse(text, &grid.names), &pointer, &mut faults);
     }
     if spec.argv.first().is_none_or(String::is_empty) {
-        faults.add("/spec/argv/0", "missing-field", "the name of the program is empty", "name the program to run");
+        faults.add(
+            "/spec/argv/0",
+            FailureCode::MissingField,
+            "the name of the program is empty",
+            "name the program to run",
+        );
     }
     if let Err(fault) = spec.options.check_outside_volumes(
         files.iter().map(InputFile::path).chain(spec.all_outputs().chain(&spec.checkpoint).map(String::as_str)),
@@ -275,10 +280,15 @@ pub(super) fn check(
     let first = checker.first_task();
     let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
     if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
-        faults.add("/spec/stdout", "out-of-range", format!("`{glob}` is a glob"), "name one file");
+        faults.add("/spec/stdout", FailureCode::OutOfRange, format!("`{glob}` is a glob"), "name one file");
     }
     if let Err(detail) = check_globs(&Vec::from_iter(spec.all_outputs().filter_map(pattern))) {
-        faults.add("/spec/outputs", "globs-too-long", detail, "use fewer or shorter globs, or name their folder");
+        faults.add(
+            "/spec/outputs",
+            FailureCode::GlobsTooLong,
+            detail,
+            "use fewer or shorter globs, or name their folder",
+        );
     }
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
@@ -288,7 +298,7 @@ pub(super) fn check(
 }
 
 fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
-    parsed.map_err(|Unknown { detail, fix }| faults.add(pointer, "unknown-placeholder", detail, &fix)).ok()
+    parsed.map_err(|Unknown { detail, fix }| faults.add(pointer, FailureCode::UnknownPlaceholder, detail, &fix)).ok()
 }
 
 impl Checker<'_> {
@@ -296,20 +306,30 @@ impl Checker<'_> {
         let Grid { dimensions, names } = self.grid;
         for (at, name) in self.grid.duplicates() {
             let detail = format!("an earlier axis already has a parameter named `{name}`");
-            faults.add(format!("/spec/each/{at}"), "duplicate-parameter", detail, "rename one of them");
+            faults.add(format!("/spec/each/{at}"), FailureCode::DuplicateParameter, detail, "rename one of them");
         }
         if names.len() > PARAMETERS_MAX {
             let detail = format!("{} parameters exceed the limit of {PARAMETERS_MAX}", names.len());
-            faults.add("/spec/each", "too-many-parameters", detail, "remove the columns that the command does not use");
+            faults.add(
+                "/spec/each",
+                FailureCode::TooManyParameters,
+                detail,
+                "remove the columns that the command does not use",
+            );
         }
         if self.grid.count() > TASKS_MAX {
             let lengths: Vec<String> = dimensions.iter().map(|dimension| grouped(dimension.rows)).collect();
             let detail = format!("{} tasks exceed the limit of {}", lengths.join(" × "), grouped(TASKS_MAX));
-            faults.add("/spec/each", "too-many-tasks", detail, "do more work in each task, or split the job");
+            faults.add("/spec/each", FailureCode::TooManyTasks, detail, "do more work in each task, or split the job");
         }
         if faults.is_empty() && !self.grid.is_bounded(&self.spec.task_inputs) {
             let detail = format!("the tasks' own inputs exceed the limit of {} paths", grouped(PATHS_MAX));
-            faults.add("/spec/task_inputs", "too-many-inputs", detail, "give each task one folder, or split the job");
+            faults.add(
+                "/spec/task_inputs",
+                FailureCode::TooManyInputs,
+                detail,
+                "give each task one folder, or split the job",
+            );
         }
     }
 
@@ -324,7 +344,7 @@ impl Checker<'_> {
         let names: Vec<&str> = self.grid.names.iter().map(String::as_str).collect();
         names.iter().position(|known| *known == name).or_else(|| {
             let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
-            faults.add(pointer, "unknown-parameter", format!("there is no parameter named `{name}`"), &fix);
+            faults.add(pointer, FailureCode::UnknownParameter, format!("there is no parameter named `{name}`"), &fix);
             None
         })
     }
@@ -340,7 +360,7 @@ impl Checker<'_> {
         if crate::encoding::encode(&needs).len() > NEEDS_BYTES_MAX {
             faults.add(
                 "/spec/each",
-                "out-of-range",
+                FailureCode::OutOfRange,
                 "the tasks' resources change too often from one row to the next",
                 "round them to a few sizes and sort the table by those, or split the job",
             );
@@ -358,7 +378,7 @@ impl Checker<'_> {
             (need.parse)(text.trim()).or_else(|| {
                 faults.add(
                     need.pointer,
-                    "out-of-range",
+                    FailureCode::OutOfRange,
                     format!("{}: `{name}` is {:?}", dimension.place(row), excerpt(text)),
                     need.fix,
                 );
@@ -386,7 +406,7 @@ impl Checker<'_> {
                     self.grid.place(index, input.parameters()),
                     excerpt(&path.text)
                 );
-                faults.add(pointer, INPUT_MISSING, detail, "correct the path, or leave that task out; an earlier job provides only the files of its tasks that succeeded");
+                faults.add(pointer, FailureCode::InputMissing, detail, "correct the path, or leave that task out; an earlier job provides only the files of its tasks that succeeded");
                 return None;
             }
             let own = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
@@ -422,7 +442,7 @@ impl Checker<'_> {
                 let detail = format!("{}output {:?} {why}", place(), excerpt(&text));
                 faults.add(
                     &*pointer,
-                    "unsafe-path",
+                    FailureCode::UnsafePath,
                     detail,
                     "use a path inside the task's folder, such as `plots/*.png`",
                 );

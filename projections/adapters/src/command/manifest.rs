@@ -6,7 +6,7 @@ use crate::faults::FileFault;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
 use serde::{Deserialize, Serialize};
@@ -153,7 +153,7 @@ impl InputFile {
         }
         let detail =
             format!("input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {size}");
-        Err(FileFault::new("out-of-range", detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
+        Err(FileFault::new(FailureCode::OutOfRange, detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
     }
 }
 
@@ -169,7 +169,11 @@ pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>,
     })?;
     decode(&text).map_err(|error| {
         let fix = r#"use a JSON array of objects such as {"path": "sim.py", "digest": "blake3:…", "bytes": 120}"#;
-        FileFault::new("bad-manifest", format!("invalid manifest: {error:.200}", error = format!("{error}")), fix)
+        FileFault::new(
+            FailureCode::BadManifest,
+            format!("invalid manifest: {error:.200}", error = format!("{error}")),
+            fix,
+        )
     })
 }
 
@@ -177,7 +181,7 @@ pub(crate) fn read(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>,
 pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFault> {
     if files.len() > TREE_ENTRIES_MAX {
         let detail = format!("{} input files exceed the limit of {TREE_ENTRIES_MAX}", files.len());
-        return Err(FileFault::new("too-many-inputs", detail, "put small files into an archive"));
+        return Err(FileFault::new(FailureCode::TooManyInputs, detail, "put small files into an archive"));
     }
     files.sort_by(|a, b| a.path().cmp(b.path()));
     // Trees that are merged may have the same empty folder, or fill each other's.

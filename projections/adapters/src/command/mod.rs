@@ -41,7 +41,7 @@ pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
 pub use spec::{Axis, Spec};
 pub use table::{TABLE_BYTES_MAX, Table};
-pub use task_input::{INPUT_MISSING, TaskInput, TaskPath};
+pub use task_input::{TaskInput, TaskPath};
 pub use task_list::TaskList;
 pub use task_result::{
     EarlierCalls, FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of,
@@ -59,7 +59,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_projections::adapter::{
     Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
     TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
@@ -99,7 +99,12 @@ impl Adapter for Command {
         let mut faults = Faults::default();
         let read = Spec::read(spec, &mut faults);
         if shard_cells.is_some() {
-            faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to commands", "remove it");
+            faults.add(
+                "/shard_cells",
+                FailureCode::NotApplicable,
+                "`shard_cells` does not apply to commands",
+                "remove it",
+            );
         }
         read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
         let read = faults.finish(read)?;
@@ -132,16 +137,16 @@ impl Adapter for Command {
         }
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
+    fn is_permanent(&self, code: FailureCode) -> bool {
         matches!(
             code,
-            "program-not-found"
-                | "interpreter-not-found"
-                | "arguments-too-long"
-                | "globs-too-long"
-                | "unsafe-path"
-                | "input-mismatch"
-                | software::ENVIRONMENT_FAILED
+            FailureCode::ProgramNotFound
+                | FailureCode::InterpreterNotFound
+                | FailureCode::ArgumentsTooLong
+                | FailureCode::GlobsTooLong
+                | FailureCode::UnsafePath
+                | FailureCode::InputMismatch
+                | FailureCode::EnvironmentFailed
         )
     }
 

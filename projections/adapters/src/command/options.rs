@@ -7,7 +7,7 @@ use crate::fields::{Type, duration, list};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::WORDS_MAX;
-use forge_event::{Digest, DurationMs};
+use forge_event::{Digest, DurationMs, FailureCode};
 use forge_projections::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -129,17 +129,22 @@ impl TaskOptions {
         if self.image.is_some() && self.conda.is_some() {
             faults.add(
                 "/spec/conda",
-                "not-applicable",
+                FailureCode::NotApplicable,
                 "a job cannot have both an image and a conda environment",
                 "remove one of them",
             );
         }
         if alloc::collections::BTreeSet::from_iter(self.volume_names()).len() < self.volumes.len() {
-            faults.add("/spec/volumes", "out-of-range", "a volume is listed more than once", "list each volume once");
+            faults.add(
+                "/spec/volumes",
+                FailureCode::OutOfRange,
+                "a volume is listed more than once",
+                "list each volume once",
+            );
         }
         if let Some(name) = self.secrets.iter().find(|name| env.contains_key(*name)) {
             let detail = alloc::format!("`{name}` is both a secret and an environment variable");
-            faults.add("/spec/secrets", "out-of-range", detail, "remove one of them");
+            faults.add("/spec/secrets", FailureCode::OutOfRange, detail, "remove one of them");
         }
     }
 
@@ -152,7 +157,7 @@ impl TaskOptions {
             |path: &&str| self.volume_names().any(|name| path.trim_start_matches("./").split('/').next() == Some(name));
         let Some(path) = paths.find(is_inside) else { return Ok(()) };
         let fix = "tasks use a volume's files in place, so leave them out of the inputs and outputs";
-        Err(crate::faults::FileFault::new("path-collision", alloc::format!("`{path}` is in a volume"), fix))
+        Err(crate::faults::FileFault::new(FailureCode::PathCollision, alloc::format!("`{path}` is in a volume"), fix))
     }
 
     /// Returns the memory of a task whose job requires none.

@@ -3,7 +3,7 @@
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
 use crate::encoding;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Slice, TreeEntry};
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,8 @@ impl Outputs {
             Some(entry)
         };
         let entries: Option<Vec<TreeEntry>> = (0..count).map(next).collect();
-        let invalid = || Fault::new("bad-tree", alloc::format!("blob {digest} is not a tree of {count} outputs"));
+        let invalid =
+            || Fault::new(FailureCode::BadTree, alloc::format!("blob {digest} is not a tree of {count} outputs"));
         entries.filter(|_| rest.is_empty()).ok_or_else(invalid)
     }
 }

@@ -16,7 +16,7 @@ use crate::faults::{Faults, FileFault};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, NoBlobs, Plan, SpecFault};
 
 const INPUTS: &str = "/spec/inputs";
@@ -119,7 +119,9 @@ fn check_table_bytes(bytes: u64) -> Result<(), Vec<SpecFault>> {
         return Ok(());
     }
     let detail = format!("the tables have {bytes} bytes, which exceeds the limit of {} MiB", TABLE_BYTES_MAX >> 20);
-    Err(vec![FileFault::new("blob-too-large", detail, "remove unused columns, or split the job").at("/spec/each")])
+    Err(vec![
+        FileFault::new(FailureCode::BlobTooLarge, detail, "remove unused columns, or split the job").at("/spec/each"),
+    ])
 }
 
 pub(super) fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {

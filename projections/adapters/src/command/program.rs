@@ -11,7 +11,7 @@ use crate::encoding;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +89,8 @@ impl Program {
     /// # Errors
     /// Any error from `blobs`, or `bad-payload`.
     pub fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Program, Fault> {
-        let invalid = || Fault::new("bad-payload", format!("blob {} does not contain a program", program.digest));
+        let invalid =
+            || Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest));
         if program.offset.checked_add(program.bytes) != Some(blobs.bytes(&program.digest)?) {
             return Err(invalid());
         }
@@ -144,7 +145,7 @@ impl Program {
         let mut render = |template: &Template| {
             let text = template.render(&values, bytes_left).ok_or_else(|| {
                 let detail = format!("the arguments exceed {ARGUMENTS_BYTES_MAX} bytes");
-                Fault::new("arguments-too-long", detail)
+                Fault::new(FailureCode::ArgumentsTooLong, detail)
             })?;
             bytes_left -= text.len();
             Ok::<_, Fault>(text)

@@ -12,8 +12,6 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// The code with which an agent fails a task whose software cannot be installed. It would recur on every agent.
-pub const ENVIRONMENT_FAILED: &str = "environment-failed";
 /// Maximum number of layers or packages. Their digests have to fit into a spec.
 pub const ARCHIVES_MAX: usize = 700;
 /// Maximum size of [`Software::config`].

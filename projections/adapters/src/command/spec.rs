@@ -7,7 +7,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -96,14 +96,24 @@ fn complete_axis(axis: &mut Value, at: usize, faults: &mut Faults) -> Option<()>
         [true, false, true, true, _, false] => {}
         _ => {
             let detail = "an axis has either `name` and `values`, or `name`, `from` and `to`, or only `table`";
-            faults.add(pointer, "bad-axis", detail, r#"use an object such as {"name": "n", "from": 1, "to": 10}"#);
+            faults.add(
+                pointer,
+                FailureCode::BadAxis,
+                detail,
+                r#"use an object such as {"name": "n", "from": 1, "to": 10}"#,
+            );
             return None;
         }
     }
     let [from, to] = ["from", "to"].map(|field| axis[field].as_f64().filter(|bound| (*bound as i64) as f64 == *bound));
     let Some((from, to)) = from.zip(to).filter(|(from, to)| from <= to) else {
         let detail = format!("{} to {} is not an ascending range of integers", axis["from"], axis["to"]);
-        faults.add(pointer, "bad-range", detail, "use integers with `from` at most `to`, or list the `values`");
+        faults.add(
+            pointer,
+            FailureCode::BadRange,
+            detail,
+            "use integers with `from` at most `to`, or list the `values`",
+        );
         return None;
     };
     axis["from"] = (from as i64).into();

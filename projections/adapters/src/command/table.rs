@@ -9,6 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+use forge_event::FailureCode;
 
 /// Maximum total size of a job's tables.
 pub const TABLE_BYTES_MAX: u64 = 128 << 20;
@@ -48,7 +49,8 @@ impl Table {
     /// The first problem, with its line.
     pub fn parse(csv: &[u8]) -> Result<Table, FileFault> {
         let mut records = Records::new(decode(csv)?);
-        let empty = |what| FileFault::new("empty-table", what, "write a header, and then one row for each task");
+        let empty =
+            |what| FileFault::new(FailureCode::EmptyTable, what, "write a header, and then one row for each task");
         let (line, header) = records.next_record()?.ok_or_else(|| empty("the table is empty"))?;
         let names = column_names(line, &header)?;
         let columns = names.iter().flatten().cloned().collect();
@@ -92,11 +94,11 @@ impl Table {
             let detail =
                 format!("the row has {}, but the header has {}", counted(fields.len() as u64, "field"), names.len());
             let fix = "give every row one value per column, and put values that contain the delimiter in double quotes";
-            return Err(fault(line, "ragged-table", &detail, fix));
+            return Err(fault(line, FailureCode::RaggedTable, &detail, fix));
         }
         if self.row_count() as u64 == TASKS_MAX {
             let detail = format!("the table has more than {}", counted(TASKS_MAX, "row"));
-            return Err(fault(line, "too-many-tasks", &detail, "split it into several jobs"));
+            return Err(fault(line, FailureCode::TooManyTasks, &detail, "split it into several jobs"));
         }
         for (at, (name, field)) in names.iter().zip(fields).enumerate() {
             if name.is_some() {
@@ -105,7 +107,7 @@ impl Table {
                 self.text.push_str(field);
             } else if !field.is_empty() {
                 let detail = format!("column {} has a value but no name", at + 1);
-                return Err(fault(line, "bad-column", &detail, "name the column in the header"));
+                return Err(fault(line, FailureCode::BadColumn, &detail, "name the column in the header"));
             }
         }
         self.starts.push(self.text.len() as u32);
@@ -113,20 +115,20 @@ impl Table {
     }
 }
 
-fn fault(line: usize, code: &'static str, detail: &str, fix: &'static str) -> FileFault {
+fn fault(line: usize, code: FailureCode, detail: &str, fix: &'static str) -> FileFault {
     FileFault::new(code, format!("line {line}: {detail}"), fix)
 }
 
 fn decode(csv: &[u8]) -> Result<&str, FileFault> {
     if csv.len() as u64 > TABLE_BYTES_MAX {
         let detail = format!("the table is larger than {} MiB", TABLE_BYTES_MAX >> 20);
-        return Err(FileFault::new("blob-too-large", detail, "split it into several jobs"));
+        return Err(FileFault::new(FailureCode::BlobTooLarge, detail, "split it into several jobs"));
     }
     let text = csv.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let end = text.find('\0').unwrap_or(text.len());
     if end < csv.len() {
         let line = 1 + text[..end].matches('\n').count();
-        return Err(fault(line, "not-text", "the table is not UTF-8 text", "save it as \"CSV UTF-8\""));
+        return Err(fault(line, FailureCode::NotText, "the table is not UTF-8 text", "save it as \"CSV UTF-8\""));
     }
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
@@ -150,17 +152,27 @@ fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, Fil
                 "{:?} is not a valid column name; it must start with a letter and have at most {NAME_BYTES_MAX} bytes",
                 excerpt(heading)
             );
-            return Err(fault(line, "bad-column", &detail, "rename the column, or add a header if the table has none"));
+            return Err(fault(
+                line,
+                FailureCode::BadColumn,
+                &detail,
+                "rename the column, or add a header if the table has none",
+            ));
         }
         if let (Some(name), Some(first)) = (&name, names.iter().position(|known| *known == name)) {
             let detail = format!("columns {} and {} are both named `{name}`", first + 1, at + 1);
-            return Err(fault(line, "duplicate-parameter", &detail, "rename one of them"));
+            return Err(fault(line, FailureCode::DuplicateParameter, &detail, "rename one of them"));
         }
         names.push(name);
     }
     if names.iter().flatten().count() > PARAMETERS_MAX {
         let detail = format!("the table has more than {PARAMETERS_MAX} columns");
-        return Err(fault(line, "too-many-parameters", &detail, "remove the columns that the command does not use"));
+        return Err(fault(
+            line,
+            FailureCode::TooManyParameters,
+            &detail,
+            "remove the columns that the command does not use",
+        ));
     }
     Ok(names)
 }
@@ -209,7 +221,7 @@ impl<'t> Records<'t> {
                     let detail = format!("the row exceeds {ROW_BYTES_MAX} bytes or {FIELDS_MAX} fields");
                     return Err(fault(
                         line,
-                        "line-too-long",
+                        FailureCode::LineTooLong,
                         &detail,
                         "check for an unclosed quote, or pass long values as files",
                     ));
@@ -226,7 +238,7 @@ impl<'t> Records<'t> {
         let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));
         if fields.iter().any(|field| field.contains(['\r', '\n']) && !is_quoted(field)) {
             let fix = "close the quote, and write a quote inside a value as two";
-            return Err(fault(line, "unclosed-quote", "a quoted value is not closed", fix));
+            return Err(fault(line, FailureCode::UnclosedQuote, "a quoted value is not closed", fix));
         }
         Ok(Some((line, fields)))
     }
@@ -259,16 +271,16 @@ mod tests {
     #[test]
     fn faults_name_the_line_on_which_the_row_starts() {
         for (csv, code, line) in [
-            (&b"a,b\r\n\"1\r\n1\",2\r\n\r\n3\r\n"[..], "ragged-table", 5),
-            (b"a,b\n1,2,3\n", "ragged-table", 2),
-            (b"a,b\n1,\"x\n2,\"y\n", "unclosed-quote", 2),
-            (b"a,b\n1,2\n3,\"x\n", "unclosed-quote", 3),
-            (b"\na b,a-b\n1,2\n", "duplicate-parameter", 2),
-            (b"0.01,5\n0.02,6\n", "bad-column", 1),
-            (b"a,\n1,\n2,3\n", "bad-column", 3),
-            (b"a\nb\n\xe9\n", "not-text", 3),
-            (b"\xff\xfea\0", "not-text", 1),
-            (&[b'x'; ROW_BYTES_MAX + 1], "line-too-long", 1),
+            (&b"a,b\r\n\"1\r\n1\",2\r\n\r\n3\r\n"[..], FailureCode::RaggedTable, 5),
+            (b"a,b\n1,2,3\n", FailureCode::RaggedTable, 2),
+            (b"a,b\n1,\"x\n2,\"y\n", FailureCode::UnclosedQuote, 2),
+            (b"a,b\n1,2\n3,\"x\n", FailureCode::UnclosedQuote, 3),
+            (b"\na b,a-b\n1,2\n", FailureCode::DuplicateParameter, 2),
+            (b"0.01,5\n0.02,6\n", FailureCode::BadColumn, 1),
+            (b"a,\n1,\n2,3\n", FailureCode::BadColumn, 3),
+            (b"a\nb\n\xe9\n", FailureCode::NotText, 3),
+            (b"\xff\xfea\0", FailureCode::NotText, 1),
+            (&[b'x'; ROW_BYTES_MAX + 1], FailureCode::LineTooLong, 1),
         ] {
             let fault = Table::parse(csv).expect_err("an invalid table");
             assert!(fault.code == code && fault.detail.starts_with(&format!("line {line}:")), "{code}: {fault:?}");

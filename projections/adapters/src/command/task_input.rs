@@ -6,9 +6,6 @@ use super::template::{Modifier, Part, Source, Template, Unknown, Values};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The code of the fault for a task input that names no file. A job that has yet to finish may still provide it.
-pub const INPUT_MISSING: &str = "input-missing";
-
 /// A path with placeholders for a task's parameters.
 ///
 /// # Examples

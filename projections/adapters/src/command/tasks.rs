@@ -9,7 +9,7 @@ use crate::faults::excerpt;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, SpecFault, TaskNeeds};
 use serde::{Deserialize, Serialize};
 
@@ -120,7 +120,7 @@ impl Tasks {
         let parse = |(at, text): (usize, &String)| {
             OutputTemplate::parse(text, &[]).map_err(|Unknown { detail, fix }| SpecFault {
                 pointer: spec.output_pointer(at),
-                code: "unknown-placeholder",
+                code: FailureCode::UnknownPlaceholder,
                 detail,
                 fix: Some(fix),
             })
@@ -209,7 +209,7 @@ impl Tasks {
     }
 
     fn corrupt(&self) -> Fault {
-        Fault::new("blob-unreadable", format!("the job's parameters in blob {} are corrupt", self.blob))
+        Fault::new(FailureCode::BlobUnreadable, format!("the job's parameters in blob {} are corrupt", self.blob))
     }
 
     pub(super) fn placeholders(&self, task: u32, parameters: Vec<String>) -> Values {
@@ -226,11 +226,12 @@ impl Tasks {
     }
 
     fn render(templates: &[OutputTemplate], values: &Values) -> Result<Vec<Pattern>, Fault> {
-        let fault =
-            |(text, why): (String, &str)| Fault::new("unsafe-path", format!("output {:?} {why}", excerpt(&text)));
+        let fault = |(text, why): (String, &str)| {
+            Fault::new(FailureCode::UnsafePath, format!("output {:?} {why}", excerpt(&text)))
+        };
         let patterns = templates.iter().map(|output| output.pattern(values).map_err(fault));
         let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
-        check_globs(&patterns).map_err(|detail| Fault::new("globs-too-long", detail))?;
+        check_globs(&patterns).map_err(|detail| Fault::new(FailureCode::GlobsTooLong, detail))?;
         Ok(patterns)
     }
 

@@ -4,7 +4,7 @@ use super::path::{check_path, collision, resolve_link};
 use crate::faults::{FileFault, excerpt};
 use alloc::format;
 use alloc::string::String;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{EntryKind, TreeEntry};
 
 /// Maximum number of entries in a tree: a job's inputs, or the outputs of one task.
@@ -24,23 +24,27 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
         folder_count += path.bytes().skip(shared).filter(|byte| *byte == b'/').count();
         if folder_count > TREE_ENTRIES_MAX {
             return Err(FileFault::new(
-                "bad-manifest",
+                FailureCode::BadManifest,
                 format!("the files are in more than {TREE_ENTRIES_MAX} folders"),
                 "put them into an archive",
             ));
         }
         check_path(path).map_err(|why| {
             let detail = format!("the path {:?} {why}", excerpt(path));
-            FileFault::new("unsafe-path", detail, "use a path inside the task's folder, such as `data/a.csv`")
+            FileFault::new(FailureCode::UnsafePath, detail, "use a path inside the task's folder, such as `data/a.csv`")
         })?;
         match kind {
             EntryKind::Link { target } if resolve_link(path, target).is_none() => {
                 let detail = format!("the link `{path}` to {:?} may lead out of the task's folder", excerpt(target));
-                return Err(FileFault::new("unsafe-path", detail, "use a relative target with `..` only at its start"));
+                return Err(FileFault::new(
+                    FailureCode::UnsafePath,
+                    detail,
+                    "use a relative target with `..` only at its start",
+                ));
             }
             EntryKind::File { digest, stored, .. } if stored.bytes == 0 && *digest != Digest::of(&[]) => {
                 let detail = format!("`{path}` has 0 bytes, but not the digest of an empty file");
-                return Err(FileFault::new("bad-manifest", detail, "correct its `bytes` or its `digest`"));
+                return Err(FileFault::new(FailureCode::BadManifest, detail, "correct its `bytes` or its `digest`"));
             }
             _ => {}
         }
@@ -50,7 +54,7 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
         Some((a, b)) if a == b => format!("two files have the path `{a}`"),
         Some((a, b)) => format!("`{a}` is a file or a link, but `{b}` needs it to be a folder"),
     };
-    Err(FileFault::new("path-collision", detail, "give each file its own path"))
+    Err(FileFault::new(FailureCode::PathCollision, detail, "give each file its own path"))
 }
 
 /// Returns the content digest of a tree whose entries are sorted by path. Modification times and packing do not affect it.

@@ -5,8 +5,8 @@
 use crate::encoding;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
-use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,6 @@ pub fn reveal(env: &mut BTreeMap<String, String>, values: Option<Digest>, blobs:
     let Some(digest) = values else { return Ok(()) };
     let stored: Option<Variables> = encoding::decode(&blobs.whole(&digest, INLINE_BYTES_MAX as u64)?);
     let stored = stored.filter(|stored| stored.env.keys().eq(env.keys()));
-    *env = stored.ok_or_else(|| Fault::new("bad-payload", "`env_values` does not match `env`"))?.env;
+    *env = stored.ok_or_else(|| Fault::new(FailureCode::BadPayload, "`env_values` does not match `env`"))?.env;
     Ok(())
 }

@@ -5,6 +5,7 @@ use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, par
 use super::tasks::PlanHead;
 use super::{Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
@@ -90,7 +91,7 @@ pub(crate) fn check_blobs(
     }
     let is_stored = matches!(result.outputs, Outputs::Stored { .. });
     let entries = match result.outputs.load(blobs) {
-        Err(Fault { code: "bad-tree" | "blob-too-large", .. }) => return Ok(CHECK_DECODE),
+        Err(Fault { code: FailureCode::BadTree | FailureCode::BlobTooLarge, .. }) => return Ok(CHECK_DECODE),
         entries => entries?,
     };
     let slices = || entries.iter().filter_map(TreeEntry::stored);

@@ -32,7 +32,7 @@ use crate::shard_results::ShardResults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use codec::Word;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
     Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
@@ -42,47 +42,56 @@ use spec::Spec;
 use stages::Stage;
 
 /// Failures caused by the input or the spec, which another agent would hit too, each with advice for the user.
-const PERMANENT: [(&str, &str); 21] = [
-    ("audio-unreadable", "an audio track is damaged; upload an intact copy, or use `strict=false`"),
-    ("crashed", "the input crashes ffmpeg; re-encode it with a current version of ffmpeg and upload it again"),
+const PERMANENT: [(FailureCode, &str); 21] = [
+    (FailureCode::AudioUnreadable, "an audio track is damaged; upload an intact copy, or use `strict=false`"),
     (
-        "encode-failed",
+        FailureCode::Crashed,
+        "the input crashes ffmpeg; re-encode it with a current version of ffmpeg and upload it again",
+    ),
+    (
+        FailureCode::EncodeFailed,
         "ffmpeg rejected the video settings; check that the codec supports the resolution and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
     ),
-    ("input-damaged", "the input has corrupt packets; upload an intact copy, or use `strict=false`"),
+    (FailureCode::InputDamaged, "the input has corrupt packets; upload an intact copy, or use `strict=false`"),
     (
-        "input-is-a-playlist",
+        FailureCode::InputIsAPlaylist,
         "inputs that reference other files or URLs are not supported; upload the video file itself",
     ),
-    ("input-truncated", "the input is truncated; upload the complete file, or use `strict=false`"),
-    ("input-unreadable", "ffmpeg cannot read the input; use ffprobe to check that it is a valid video file"),
-    ("mux-failed", "ffmpeg could not write the output; try `container=mkv`, `subtitle=drop` or another audio codec"),
-    ("no-frames", "the input has no decodable frames; upload a playable video"),
-    ("no-such-track", "list only tracks of the input in `audio`, or omit that field to keep them all"),
-    ("no-video", "the input has no video stream; upload a video file"),
+    (FailureCode::InputTruncated, "the input is truncated; upload the complete file, or use `strict=false`"),
+    (FailureCode::InputUnreadable, "ffmpeg cannot read the input; use ffprobe to check that it is a valid video file"),
     (
-        "non-monotonic-timestamps",
+        FailureCode::MuxFailed,
+        "ffmpeg could not write the output; try `container=mkv`, `subtitle=drop` or another audio codec",
+    ),
+    (FailureCode::NoFrames, "the input has no decodable frames; upload a playable video"),
+    (FailureCode::NoSuchTrack, "list only tracks of the input in `audio`, or omit that field to keep them all"),
+    (FailureCode::NoVideo, "the input has no video stream; upload a video file"),
+    (
+        FailureCode::NonMonotonicTimestamps,
         "the input has discontinuous or duplicate timestamps; regenerate them with ffmpeg, or use `strict=false`",
     ),
     (
-        "out-of-memory",
+        FailureCode::OutOfMemory,
         "the video needs more memory than the agents have; add a larger anchor, scale the video down, or choose a faster preset",
     ),
     (
-        "output-mismatch",
+        FailureCode::OutputMismatch,
         "the container did not preserve the encoded frames and their timestamps; try another container",
     ),
     (
-        "output-too-large",
+        FailureCode::OutputTooLarge,
         "the output exceeds 64 GiB; lower the resolution or quality, compress the audio, or split the input",
     ),
-    ("scratch-limit", "the intermediate files exceed the agents' disk space; lower the quality, or split the input"),
-    ("time-limit", "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),
-    ("time-out-of-range", "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
-    ("too-many-frames", "the input exceeds 4,194,304 frames; split it into several files"),
-    ("unsupported-codec", "choose another codec in `video` or `audio`, or use `container=mkv`"),
     (
-        "unsupported-input",
+        FailureCode::ScratchLimit,
+        "the intermediate files exceed the agents' disk space; lower the quality, or split the input",
+    ),
+    (FailureCode::TimeLimit, "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),
+    (FailureCode::TimeOutOfRange, "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
+    (FailureCode::TooManyFrames, "the input exceeds 4,194,304 frames; split it into several files"),
+    (FailureCode::UnsupportedCodec, "choose another codec in `video` or `audio`, or use `container=mkv`"),
+    (
+        FailureCode::UnsupportedInput,
         "the input's streams, formats or timestamps exceed the supported limits; try `subtitle=drop`, or remux it with ffmpeg, keeping only the streams you need",
     ),
 ];
@@ -161,12 +170,12 @@ impl Adapter for Ffmpeg {
         plan::payload(spec, Stage::of(plan), shard).encode()
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
+    fn is_permanent(&self, code: FailureCode) -> bool {
         PERMANENT.iter().any(|(known, _)| *known == code)
     }
 
-    fn advice(&self, code: &str) -> &'static str {
-        if code == "segment-mismatch" {
+    fn advice(&self, code: FailureCode) -> &'static str {
+        if code == FailureCode::SegmentMismatch {
             return "try another codec, or `video.cell_frames=100000`";
         }
         PERMANENT.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)

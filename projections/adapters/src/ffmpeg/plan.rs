@@ -19,7 +19,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 
 /// Maximum number of segments in a shard. Each is a blob of its result.
@@ -107,7 +107,7 @@ fn results<T: serde::Serialize + serde::de::DeserializeOwned>(stage: &FinishedSt
 fn outline(probe: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(ProbeResult, Outline), Fault> {
     let probed: ProbeResult = results(probe).remove(0);
     let outline = Outline::read(&probed.outline, blobs)?;
-    Ok((probed, outline.ok_or_else(|| Fault::new("blob-unreadable", "the probe's outline is invalid"))?))
+    Ok((probed, outline.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "the probe's outline is invalid"))?))
 }
 
 /// Returns the results of all encode stages, by position.
@@ -158,19 +158,21 @@ fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedS
         bytes.div_ceil(1 << 30),
         OUTPUT_BYTES_MAX >> 30
     );
-    Err(Fault::new("output-too-large", detail))
+    Err(Fault::new(FailureCode::OutputTooLarge, detail))
 }
 
 /// Returns the files of the segments, if they can be joined.
 fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<SegmentFile>, Fault> {
     let encoded: Vec<&EncodedSegment> = segments.iter().filter(|segment| segment.file.is_some()).collect();
-    let Some(first) = encoded.first() else { return Err(Fault::new("no-frames", "input has no decodable frames")) };
+    let Some(first) = encoded.first() else {
+        return Err(Fault::new(FailureCode::NoFrames, "input has no decodable frames"));
+    };
     if encoded.iter().any(|segment| segment.headers_hash != first.headers_hash) {
         let detail = "the encoder wrote different global headers for different segments";
-        return Err(Fault::new("segment-mismatch", detail));
+        return Err(Fault::new(FailureCode::SegmentMismatch, detail));
     }
     if let Some(warning) = damage(segments).first().filter(|_| spec.strict) {
-        return Err(Fault::new("input-damaged", warning));
+        return Err(Fault::new(FailureCode::InputDamaged, warning));
     }
     Ok(encoded.iter().filter_map(|segment| segment.file).collect())
 }

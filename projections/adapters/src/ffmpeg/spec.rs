@@ -8,7 +8,7 @@ use crate::faults::Faults;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Not;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -108,14 +108,16 @@ impl Spec {
     /// Parses and validates a submitted spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let read = describe().read(&with_codec_and_container(value), faults);
-        for fault in faults.iter_mut().filter(|fault| ["wrong-type", "out-of-range"].contains(&fault.code)) {
+        for fault in
+            faults.iter_mut().filter(|fault| [FailureCode::WrongType, FailureCode::OutOfRange].contains(&fault.code))
+        {
             // Report a bad element against the filter as a whole.
             if let Some(name) = ["/scale", "/crop"].into_iter().find(|name| fault.pointer.contains(name)) {
                 fault.pointer.truncate(fault.pointer.find(name).map_or(0, |at| at + name.len()));
-                fault.code = "out-of-range";
+                fault.code = FailureCode::OutOfRange;
             }
         }
-        for fault in faults.iter_mut().filter(|fault| fault.code == "wrong-type") {
+        for fault in faults.iter_mut().filter(|fault| fault.code == FailureCode::WrongType) {
             if ["/spec/audio", "/spec/audio/0"].contains(&fault.pointer.as_str()) {
                 fault.fix = Some(r#"use `audio=[]` for no audio, or `'audio=[{"track":0,"codec":"copy"}]'`"#.into());
             }
@@ -134,11 +136,16 @@ impl Spec {
         for (i, Audio { track, codec, bitrate }) in listed.iter().enumerate() {
             if listed[..i].iter().any(|earlier| earlier.track == *track) {
                 let detail = format!("track {track} is listed twice");
-                faults.add(format!("/spec/audio/{i}/track"), "duplicate", detail, "remove one of the entries");
+                faults.add(
+                    format!("/spec/audio/{i}/track"),
+                    FailureCode::Duplicate,
+                    detail,
+                    "remove one of the entries",
+                );
             }
             if bitrate.is_some() && !codec.has_bitrate() {
                 let detail = format!("`{}` does not support `bitrate`", codec.name());
-                faults.add(format!("/spec/audio/{i}/bitrate"), "not-applicable", detail, "remove this field");
+                faults.add(format!("/spec/audio/{i}/bitrate"), FailureCode::NotApplicable, detail, "remove this field");
             }
         }
     }
@@ -155,13 +162,13 @@ impl Spec {
         };
         if let Some(fix) = fix {
             let detail = format!("`{}` does not support `{}`", self.container.name(), self.video.codec.name());
-            faults.add("/spec/video/codec", "unsupported-codec", detail, fix);
+            faults.add("/spec/video/codec", FailureCode::UnsupportedCodec, detail, fix);
         }
         for (i, audio) in self.audio.iter().flatten().enumerate().filter(|_| self.container == Container::Webm) {
             if !matches!(audio.codec, AudioCodec::Opus | AudioCodec::Copy | AudioCodec::Drop) {
                 let detail = format!("`webm` does not support `{}`", audio.codec.name());
                 let fix = "use the codec libopus, or `container=mkv`";
-                faults.add(format!("/spec/audio/{i}/codec"), "unsupported-codec", detail, fix);
+                faults.add(format!("/spec/audio/{i}/codec"), FailureCode::UnsupportedCodec, detail, fix);
             }
         }
     }
@@ -221,7 +228,7 @@ impl Video {
             let detail = format!("`{}` needs an even {name} with chroma subsampling, got {side}", self.codec.name());
             let has_444 = self.codec.pixel_formats().contains(&"yuv444p");
             let fix = format!("use `video.{name}={}`{}", side - 1, if has_444 { " or `pix_fmt=yuv444p`" } else { "" });
-            faults.add(format!("/spec/video/{name}"), "out-of-range", detail, &fix);
+            faults.add(format!("/spec/video/{name}"), FailureCode::OutOfRange, detail, &fix);
         }
     }
 
@@ -231,12 +238,12 @@ impl Video {
             match *filter {
                 Filter::Crop(0, ..) | Filter::Crop(_, 0, ..) => {
                     let fix = "use [width, height, left, top] with a positive width and height";
-                    faults.add(pointer("crop"), "out-of-range", "the crop area is empty", fix);
+                    faults.add(pointer("crop"), FailureCode::OutOfRange, "the crop area is empty", fix);
                 }
                 Filter::Scale(width, height) if (u64::from(width) + 128) * (u64::from(height) + 128) >= AREA_MAX => {
                     let detail = format!("frame size {width}x{height} exceeds ffmpeg's limit");
                     let fix = format!("keep (width + 128) * (height + 128) below {AREA_MAX}");
-                    faults.add(pointer("scale"), "frame-too-large", detail, &fix);
+                    faults.add(pointer("scale"), FailureCode::FrameTooLarge, detail, &fix);
                 }
                 _ => {}
             }
@@ -251,7 +258,7 @@ impl Args {
         let modes: Vec<&str> = ["crf", "bitrate", "qp", "lossless"].into_iter().filter(is_given).collect();
         if let [first, second, ..] = modes[..] {
             let detail = format!("`{first}` and `{second}` are mutually exclusive");
-            faults.add(format!("/spec/video/args/{second}"), "conflicting", detail, "remove one of them");
+            faults.add(format!("/spec/video/args/{second}"), FailureCode::Conflicting, detail, "remove one of them");
         }
         self.crf = self.crf.filter(|_| modes.first().is_none_or(|mode| *mode == "crf"));
         let can_be_capped = self.crf.is_some() || self.bitrate.is_some() && codec != VideoCodec::SvtAv1;
@@ -264,7 +271,7 @@ impl Args {
             if is_given(&name) && !is_met {
                 faults.add(
                     format!("/spec/video/args/{name}"),
-                    "conflicting",
+                    FailureCode::Conflicting,
                     format!("`{name}` needs {needed}"),
                     &format!("use {needed}, or remove `{name}`"),
                 );
@@ -278,7 +285,7 @@ impl Args {
         }
         if codec == VideoCodec::Ffv1 && !self.lossless {
             let detail = "`ffv1` is always lossless";
-            faults.add("/spec/video/args/lossless", "out-of-range", detail, "remove this field");
+            faults.add("/spec/video/args/lossless", FailureCode::OutOfRange, detail, "remove this field");
         }
     }
 }

@@ -10,7 +10,7 @@ use super::stages::{
 };
 use crate::encoding::decode;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// The result cannot be decoded.
@@ -44,22 +44,22 @@ pub fn check_input(input: &Digest, blobs: &dyn Blobs) -> Result<(), Vec<SpecFaul
 }
 
 /// Returns the code and message of the first problem found.
-fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(&'static str, &'static str)>, Fault> {
+fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(FailureCode, &'static str)>, Fault> {
     let bytes = blobs.bytes(input)?;
     if bytes < PEEK_BYTES as u64 {
-        return Ok(Some(("input-unreadable", "input is too short to be a video file")));
+        return Ok(Some((FailureCode::InputUnreadable, "input is too short to be a video file")));
     }
     let mut front = [0; PEEK_BYTES];
     blobs.read(input, 0, &mut front)?;
     if PLAYLISTS.iter().any(|text| front.starts_with(text)) {
-        return Ok(Some(("input-is-a-playlist", "input is a playlist or manifest, not a video file")));
+        return Ok(Some((FailureCode::InputIsAPlaylist, "input is a playlist or manifest, not a video file")));
     }
     if &front[4..8] == b"ftyp" {
         let boxes = boxes(input, 0..bytes, blobs)?;
         // An AVIF or HEIF image has a `meta` box instead.
         if boxes.len() < BOXES_MAX && !boxes.iter().any(|(name, _)| [b"moov", b"meta"].contains(&name)) {
             let detail = "`moov` atom not found; the file may be truncated or the recording unfinished";
-            return Ok(Some(("input-unreadable", detail)));
+            return Ok(Some((FailureCode::InputUnreadable, detail)));
         }
     }
     Ok(None)

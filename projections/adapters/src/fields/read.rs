@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::whole_number;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -113,7 +113,7 @@ impl<'a> Node<'a> {
         Node { pointer, value, unit: self.unit, example: &Value::Null, keeps_null: self.keeps_null }
     }
 
-    fn reject<T>(&self, code: &'static str, detail: String, fix: &str, faults: &mut Faults) -> Option<T> {
+    fn reject<T>(&self, code: FailureCode, detail: String, fix: &str, faults: &mut Faults) -> Option<T> {
         faults.add(&*self.pointer, code, detail, fix);
         None
     }
@@ -128,7 +128,12 @@ impl<'a> Node<'a> {
                 Value::Array(_) => "an array",
                 Value::Object(_) => "an object",
             };
-            self.reject("wrong-type", format!("expected {expected}, found {found}"), &format!("use {expected}"), faults)
+            self.reject(
+                FailureCode::WrongType,
+                format!("expected {expected}, found {found}"),
+                &format!("use {expected}"),
+                faults,
+            )
         })
     }
 
@@ -145,15 +150,25 @@ impl<'a> Node<'a> {
             None if float > max as f64 => max,
             None if float >= (1u64 << 53) as f64 => {
                 let detail = format!("`{name}` is too large to be exact in floating-point notation: {value}");
-                return self.reject("wrong-type", detail, "write it without a decimal point or exponent", faults);
+                return self.reject(
+                    FailureCode::WrongType,
+                    detail,
+                    "write it without a decimal point or exponent",
+                    faults,
+                );
             }
             None => {
                 let fix = format!("use {}", ((float + 0.5) as u64).clamp(min, max));
-                return self.reject("wrong-type", format!("`{name}` must be an integer, got {value}"), &fix, faults);
+                return self.reject(
+                    FailureCode::WrongType,
+                    format!("`{name}` must be an integer, got {value}"),
+                    &fix,
+                    faults,
+                );
             }
         };
         let detail = format!("`{name}` must be between {min} and {max}, got {value}");
-        self.reject("out-of-range", detail, &format!("the nearest allowed value is {nearest}"), faults)
+        self.reject(FailureCode::OutOfRange, detail, &format!("the nearest allowed value is {nearest}"), faults)
     }
 
     fn seed(&self, faults: &mut Faults) -> Option<Value> {
@@ -165,7 +180,7 @@ impl<'a> Node<'a> {
         self.cast("an integer or a decimal string", cast, faults)?.map(Value::from).or_else(|| {
             let detail = format!("`{}` must be an integer between 0 and {}", self.name(), u64::MAX);
             let fix = "write values of 2^53 or more without an exponent, or as a decimal string";
-            self.reject("out-of-range", detail, fix, faults)
+            self.reject(FailureCode::OutOfRange, detail, fix, faults)
         })
     }
 
@@ -184,7 +199,7 @@ impl<'a> Node<'a> {
             rule.push_str(&format!(" ({})", self.unit));
         }
         let detail = format!("`{}` must be {rule}, got {}", self.name(), self.value);
-        self.reject("out-of-range", detail, &format!("use a number that is {rule}"), faults)
+        self.reject(FailureCode::OutOfRange, detail, &format!("use a number that is {rule}"), faults)
     }
 
     fn formatted(&self, format: &Format, faults: &mut Faults) -> Option<Value> {
@@ -193,7 +208,7 @@ impl<'a> Node<'a> {
             return Some(text.into());
         }
         let detail = format!("`{}` must be {}, got {:?}", self.name(), format.expected, excerpt(text));
-        self.reject("out-of-range", detail, &format!("use a value such as \"{}\"", format.example), faults)
+        self.reject(FailureCode::OutOfRange, detail, &format!("use a value such as \"{}\"", format.example), faults)
     }
 
     fn index_in(&self, values: &[&str], faults: &mut Faults) -> Option<usize> {
@@ -206,7 +221,7 @@ impl<'a> Node<'a> {
             let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
             let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
             let fix = did_you_mean(text, values).unwrap_or_else(|| "use one of these values".into());
-            self.reject("unknown-value", detail, &fix, faults)
+            self.reject(FailureCode::UnknownValue, detail, &fix, faults)
         })
     }
 
@@ -216,7 +231,7 @@ impl<'a> Node<'a> {
             return Some(text.into());
         }
         let detail = format!("invalid digest `{}`; expected `blake3:` and 64 lowercase hex digits", excerpt(text));
-        self.reject("bad-digest", detail, "upload the file, and use its digest", faults)
+        self.reject(FailureCode::BadDigest, detail, "upload the file, and use its digest", faults)
     }
 
     fn list(&self, items: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {
@@ -227,10 +242,10 @@ impl<'a> Node<'a> {
         let code = match items {
             // A long list of numbers belongs in a blob. A short one is reported by the adapter, which knows the length
             // that the other fields imply.
-            Type::Number { .. } => (found > max).then_some("too-large-inline"),
+            Type::Number { .. } => (found > max).then_some(FailureCode::TooLargeInline),
             _ if count.contains(&found) => None,
-            _ if min == max => Some("wrong-type"),
-            _ => Some("out-of-range"),
+            _ if min == max => Some(FailureCode::WrongType),
+            _ => Some(FailureCode::OutOfRange),
         };
         if let Some(code) = code {
             let rule = if min == max { format!("exactly {max}") } else { format!("{min} to {max}") };
@@ -245,7 +260,7 @@ impl<'a> Node<'a> {
         if map.len() > entries.count_max {
             let detail =
                 format!("`{}` must have at most {} entries, got {}", self.name(), entries.count_max, map.len());
-            return self.reject("out-of-range", detail, "remove entries", faults);
+            return self.reject(FailureCode::OutOfRange, detail, "remove entries", faults);
         }
         collect_all(map.iter().map(|(key, value)| {
             self.child(key, &key.as_str().into()).read(&entries.key, faults)?;
@@ -269,7 +284,7 @@ impl<'a> Node<'a> {
                 ),
             };
             let detail = format!("unknown field `{}`; {expected}", excerpt(key));
-            faults.add(self.child(key, value).pointer, "unknown-field", detail, &fix);
+            faults.add(self.child(key, value).pointer, FailureCode::UnknownField, detail, &fix);
         }
         let valid: Option<Vec<_>> = collect_all(fields.iter().map(|field| {
             let pointer = format!("{}/{}", self.pointer, field.name);
@@ -300,7 +315,7 @@ impl<'a> Node<'a> {
         if given != 1 {
             let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
             let detail = format!("expected exactly one of the fields {}, got {given}", names.join(", "));
-            return self.reject("wrong-type", detail, "use one field per object", faults);
+            return self.reject(FailureCode::WrongType, detail, "use one field per object", faults);
         }
         valid.filter(|valid| valid.as_object().is_some_and(|map| !map.is_empty()))
     }

@@ -5,7 +5,7 @@ use crate::npy::Header;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Blobs;
 
 /// Maximum column length. Each resample takes about 10 ns per value.
@@ -20,15 +20,15 @@ const CHUNK_VALUES: u64 = 1 << 16;
 pub fn header(blobs: &dyn Blobs, column: &Digest) -> Result<(Header, u64), FileFault> {
     let header = Header::of_blob(blobs, column)?;
     match header.shape[..] {
-        [0] => Err(FileFault::new("empty-column", "the column is empty", "upload a non-empty array")),
+        [0] => Err(FileFault::new(FailureCode::EmptyColumn, "the column is empty", "upload a non-empty array")),
         [count] if count > VALUES_MAX => {
             let detail = format!("the column has {count} values; the limit is {VALUES_MAX}");
-            Err(FileFault::new("out-of-range", detail, "use fewer values"))
+            Err(FileFault::new(FailureCode::OutOfRange, detail, "use fewer values"))
         }
         [count] => Ok((header, count)),
         _ => {
             let detail = format!("the column must be 1-D, got {}-D", header.shape.len());
-            Err(FileFault::new("npy-shape", detail, "save a single column, as in numpy.save(file, a[:, 0])"))
+            Err(FileFault::new(FailureCode::NpyShape, detail, "save a single column, as in numpy.save(file, a[:, 0])"))
         }
     }
 }
@@ -61,7 +61,7 @@ pub fn check(blobs: &dyn Blobs, column: &Digest) -> Result<(), FileFault> {
         let piece = piece?;
         if let Some(i) = piece.iter().position(|value| value.is_nan()) {
             let detail = format!("the column contains NaN at index {}", first + i);
-            return Err(FileFault::new("nan-in-column", detail, "drop the missing values"));
+            return Err(FileFault::new(FailureCode::NanInColumn, detail, "drop the missing values"));
         }
         first += piece.len();
     }

@@ -10,7 +10,7 @@ use crate::npy::{HEADER_BYTES_MAX, Header};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Blobs;
 
 /// Maximum number of assets. Above about 75, a full-precision covariance no longer fits in a spec and must be a blob.
@@ -34,13 +34,13 @@ impl Invalid {
         match self {
             Invalid::NotSymmetric(i, j, entry, mirrored) => {
                 let detail = format!("entry ({i}, {j}) is {entry:?}, but ({j}, {i}) is {mirrored:?}");
-                FileFault::new("not-symmetric", detail, "symmetrize the matrix, for example as (C + C.T) / 2")
+                FileFault::new(FailureCode::NotSymmetric, detail, "symmetrize the matrix, for example as (C + C.T) / 2")
             }
             Invalid::NotPositive(asset) => {
                 let detail =
                     format!("the covariance is not positive semidefinite: factorization fails at asset index {asset}");
                 let fix = "estimate it from complete observations, or use the nearest positive semidefinite matrix";
-                FileFault::new("not-positive-semidefinite", detail, fix)
+                FileFault::new(FailureCode::NotPositiveSemidefinite, detail, fix)
             }
         }
     }
@@ -167,13 +167,17 @@ pub fn of_blob(blobs: &dyn Blobs, digest: &Digest, count: usize) -> Result<Vec<f
     if header.shape != [count as u64; 2] {
         let detail =
             format!("the covariance of {count} assets must have shape ({count}, {count}), got {:?}", header.shape);
-        return Err(FileFault::new("npy-shape", detail, "use the same assets in `weights`, `mean` and `covariance`"));
+        return Err(FileFault::new(
+            FailureCode::NpyShape,
+            detail,
+            "use the same assets in `weights`, `mean` and `covariance`",
+        ));
     }
     let mut entries = vec![0.0; count * count];
     header.number.decode(&bytes[header.data_start as usize..], &mut entries);
     if let Some(at) = entries.iter().position(|entry| !entry.is_finite()) {
         let detail = format!("entry ({}, {}) of the covariance is not finite", at / count, at % count);
-        return Err(FileFault::new("not-finite", detail, "estimate it from complete observations"));
+        return Err(FileFault::new(FailureCode::NotFinite, detail, "estimate it from complete observations"));
     }
     // Fortran order yields the transpose, which is the same for a symmetric matrix.
     lower_triangle(count, |i, j| entries[i * count + j]).map_err(|invalid| invalid.fault())

@@ -32,7 +32,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
     SpecFault,
@@ -71,7 +71,7 @@ impl Adapter for MonteCarlo {
             if matches!(read.model(), Model::PortfolioVar { .. }) && read.canonical().len() > INLINE_BYTES_MAX {
                 let detail = format!("the covariance makes the spec exceed {INLINE_BYTES_MAX} bytes");
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
-                faults.add("/spec/params/covariance", "too-large-inline", detail, fix);
+                faults.add("/spec/params/covariance", FailureCode::TooLargeInline, detail, fix);
             }
             for warning in if read.strict { warnings::of_spec(read) } else { Vec::new() } {
                 let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);

@@ -10,7 +10,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -122,7 +122,7 @@ impl Params {
                     (Some("continuous"), _) | (None, None) => (*monitoring, *steps) = (Some("continuous".into()), None),
                     (Some(_), None) => {
                         let detail = "discrete monitoring requires the number of monitoring dates";
-                        faults.add("/spec/params/steps", "missing-field", detail, "add `params.steps=252`");
+                        faults.add("/spec/params/steps", FailureCode::MissingField, detail, "add `params.steps=252`");
                     }
                     (_, Some(_)) => {}
                 }
@@ -134,7 +134,7 @@ impl Params {
                 let count = weights.len();
                 if !(1..=ASSETS_MAX).contains(&count) {
                     let detail = format!("a portfolio must have 1 to {ASSETS_MAX} assets, got {count}");
-                    faults.add("/spec/params/weights", "out-of-range", detail, "provide one weight per asset");
+                    faults.add("/spec/params/weights", FailureCode::OutOfRange, detail, "provide one weight per asset");
                     return;
                 }
                 let mean = mean.get_or_insert_with(|| vec![0.0; count]);
@@ -159,7 +159,7 @@ fn check_heston(heston: &mut Heston, faults: &mut Faults) {
             true => format!("use `params.steps={}`", heston.default_steps()),
             false => "check `xi`, which is a fraction, and `maturity`, which is in years".into(),
         };
-        faults.add("/spec/params/steps", "too-few-steps", detail, &fix);
+        faults.add("/spec/params/steps", FailureCode::TooFewSteps, detail, &fix);
     }
 }
 
@@ -167,15 +167,20 @@ fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut F
     const UPPER: &str = "/spec/params/upper";
     if !(1..=expr::VARIABLES_MAX as usize).contains(&lower.len()) {
         let detail = format!("the domain must have 1 to {} dimensions, got {}", expr::VARIABLES_MAX, lower.len());
-        faults.add("/spec/params/lower", "out-of-range", detail, "provide a bound for each variable in the expression");
+        faults.add(
+            "/spec/params/lower",
+            FailureCode::OutOfRange,
+            detail,
+            "provide a bound for each variable in the expression",
+        );
     } else if !lengths_agree(faults, UPPER, "bounds", lower.len(), upper.len()) {
     } else if let Some(i) = lower.iter().zip(upper).position(|(lower, upper)| lower >= upper) {
         let detail =
             format!("the upper bound of x{i} must exceed the lower bound, got [{:?}, {:?}]", lower[i], upper[i]);
-        faults.add(format!("{UPPER}/{i}"), "out-of-range", detail, "swap the bounds and negate the result");
+        faults.add(format!("{UPPER}/{i}"), FailureCode::OutOfRange, detail, "swap the bounds and negate the result");
     } else if !volume(lower, upper).is_normal() {
         let detail = format!("the domain's volume overflows or underflows a double: {:?}", volume(lower, upper));
-        faults.add(UPPER, "out-of-range", detail, "rescale some of the coordinates");
+        faults.add(UPPER, FailureCode::OutOfRange, detail, "rescale some of the coordinates");
     } else {
         compile(expression, Names::Box(lower.len() as u32), faults);
     }
@@ -186,7 +191,7 @@ fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults:
     let bad_name = constants.keys().find_map(|name| Some((name, expr::check_name(name).err()?)));
     if let Some((name, rule)) = bad_name {
         let detail = format!("invalid constant name `{}`: {rule}", excerpt(name));
-        faults.add(CONSTANTS, "bad-name", detail, "rename the constant");
+        faults.add(CONSTANTS, FailureCode::BadName, detail, "rename the constant");
     } else {
         let constants: Vec<(String, f64)> = constants.clone().into_iter().collect();
         compile(expression, Names::Draws(&constants), faults);

@@ -12,8 +12,8 @@ use crate::faults::Faults;
 use crate::shard_size::{EqualShards, cells_per_shard, largest_fit};
 use alloc::format;
 use alloc::vec::Vec;
-use forge_event::ShardIndex;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
+use forge_event::{FailureCode, ShardIndex};
 use forge_projections::adapter::{Plan, PlanHints};
 use serde::{Deserialize, Serialize};
 
@@ -167,17 +167,17 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
             (false, None) => ("/spec/quantiles", "use fewer samples, or omit `quantiles`"),
         };
         let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
-        faults.add(pointer, "too-large-inline", detail, fix);
+        faults.add(pointer, FailureCode::TooLargeInline, detail, fix);
         return;
     };
     let Some(cells) = shard_cells else { return };
     let least = spec.samples.div_ceil(JOB_SHARDS_MAX).max(1);
     if cells < least {
         let detail = format!("{cells} cells per shard would exceed the limit of {JOB_SHARDS_MAX} shards");
-        faults.add("/shard_cells", "out-of-range", detail, &format!("use at least {least}"));
+        faults.add("/shard_cells", FailureCode::OutOfRange, detail, &format!("use at least {least}"));
     } else if cells.min(spec.samples) > most {
         let detail = format!("the result of a shard with {cells} cells could exceed {inline} bytes");
-        faults.add("/shard_cells", "too-large-inline", detail, &format!("use at most {most}, or omit it"));
+        faults.add("/shard_cells", FailureCode::TooLargeInline, detail, &format!("use at most {most}, or omit it"));
     }
 }
 

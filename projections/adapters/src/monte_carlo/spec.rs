@@ -8,6 +8,7 @@ use crate::faults::Faults;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 use forge_event::limits::INLINE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -83,9 +84,11 @@ impl Spec {
         let read = describe().read(value, faults);
         for fault in faults.iter_mut() {
             fault.code = match (&*fault.pointer, fault.code) {
-                ("/spec/model", "unknown-value") => "unknown-model",
-                ("/spec/params/weights" | "/spec/params/lower", "too-large-inline") => "out-of-range",
-                ("/spec/params/mean" | "/spec/params/upper", "too-large-inline") => "length-mismatch",
+                ("/spec/model", FailureCode::UnknownValue) => FailureCode::UnknownModel,
+                ("/spec/params/weights" | "/spec/params/lower", FailureCode::TooLargeInline) => FailureCode::OutOfRange,
+                ("/spec/params/mean" | "/spec/params/upper", FailureCode::TooLargeInline) => {
+                    FailureCode::LengthMismatch
+                }
                 (_, code) => code,
             };
         }
@@ -114,7 +117,7 @@ impl Spec {
             _ => return,
         };
         if self.antithetic {
-            faults.add("/spec/antithetic", "out-of-range", detail, "use `antithetic=false`");
+            faults.add("/spec/antithetic", FailureCode::OutOfRange, detail, "use `antithetic=false`");
         }
     }
 
@@ -139,7 +142,7 @@ impl Spec {
         let outputs = self.outputs.get_or_insert_with(usual);
         for (i, output) in outputs.iter().enumerate() {
             if outputs[..i].contains(output) {
-                faults.add(format!("/spec/outputs/{i}"), "duplicate", "duplicate output", "remove it");
+                faults.add(format!("/spec/outputs/{i}"), FailureCode::Duplicate, "duplicate output", "remove it");
             }
         }
         outputs.sort_unstable();
@@ -149,11 +152,11 @@ impl Spec {
         match self.edges() {
             None if self.wants(Output::Hist) => {
                 let detail = "`hist` is required when `outputs` includes `hist`";
-                faults.add("/spec/hist", "missing-field", detail, "add `hist.edges=0,10,20`");
+                faults.add("/spec/hist", FailureCode::MissingField, detail, "add `hist.edges=0,10,20`");
             }
             Some(edges) if edges.len() < 2 => {
                 let detail = format!("a histogram needs at least 2 edges, got {}", edges.len());
-                faults.add("/spec/hist/edges", "out-of-range", detail, "provide n + 1 edges for n bins");
+                faults.add("/spec/hist/edges", FailureCode::OutOfRange, detail, "provide n + 1 edges for n bins");
             }
             Some(edges) => faults.check_ascending("/spec/hist/edges", edges),
             None => {}
@@ -167,7 +170,7 @@ impl Spec {
         let is_wanted = self.wants(Output::Quantiles);
         if is_wanted && self.quantiles().is_empty() {
             let detail = "`quantiles` must not be empty when `outputs` includes `quantiles`";
-            faults.add("/spec/quantiles", "missing-field", detail, "add `quantiles=0.01,0.99`");
+            faults.add("/spec/quantiles", FailureCode::MissingField, detail, "add `quantiles=0.01,0.99`");
         }
         let quantiles = self.quantiles.take().filter(|_| is_wanted).unwrap_or_default();
         // `+ 0.0` turns -0 into 0.

@@ -13,6 +13,7 @@ use crate::results::report::non_finite_warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 
 /// Above these values, a parameter was probably given in percent.
 const VOLATILITY_PLAUSIBLE_MAX: f64 = 2.0;
@@ -34,7 +35,7 @@ pub struct Warning {
     /// JSON pointer to the field, relative to the spec.
     pub field: String,
     /// The error code under `strict`.
-    pub code: &'static str,
+    pub code: FailureCode,
     pub detail: String,
     pub fix: String,
 }
@@ -60,7 +61,7 @@ pub fn of_spec(spec: &Spec) -> Vec<Warning> {
 }
 
 impl Found {
-    fn add(&mut self, field: &str, code: &'static str, detail: impl Into<String>, fix: impl Into<String>) {
+    fn add(&mut self, field: &str, code: FailureCode, detail: impl Into<String>, fix: impl Into<String>) {
         self.0.push(Warning { field: field.into(), code, detail: detail.into(), fix: fix.into() });
     }
 
@@ -68,7 +69,7 @@ impl Found {
         if value.abs() > plausible_max {
             let detail = format!("`{name}` is a fraction, so {} means {}%", rounded(value), rounded(100.0 * value));
             let fix = format!("for {}%, use `params.{name}={}`", rounded(value), argument(value / 100.0));
-            self.add(&format!("/params/{name}"), "implausible-unit", detail, fix);
+            self.add(&format!("/params/{name}"), FailureCode::ImplausibleUnit, detail, fix);
         }
     }
 
@@ -81,7 +82,7 @@ impl Found {
             let years = argument(gbm.maturity / 365.0);
             let detail = format!("`maturity` is in years, so the option expires in {given} years");
             let fix = format!("for {given} days, use `params.maturity={years}`");
-            self.add("/params/maturity", "implausible-unit", detail, fix);
+            self.add("/params/maturity", FailureCode::ImplausibleUnit, detail, fix);
         }
     }
 
@@ -94,7 +95,7 @@ impl Found {
                 let volatility = percent(libm::sqrt(variance));
                 let detail = format!("`{name}` is a variance, so {given} means a volatility of {volatility}");
                 let fix = format!("for a volatility of 20%, use `params.{name}=0.04`");
-                self.add(&format!("/params/{name}"), "implausible-unit", detail, fix);
+                self.add(&format!("/params/{name}"), FailureCode::ImplausibleUnit, detail, fix);
             }
         }
         let steps = heston.default_steps();
@@ -107,7 +108,7 @@ impl Found {
                 true => format!("use `params.steps={steps}`"),
                 false => "check `kappa`, `xi` and `maturity`".into(),
             };
-            self.add("/params/steps", "too-few-steps", detail, fix);
+            self.add("/params/steps", FailureCode::TooFewSteps, detail, fix);
         }
         let explosion = second_moment_explosion(heston);
         if heston.option == Right::Call && heston.maturity >= explosion {
@@ -117,7 +118,7 @@ impl Found {
                 rounded_to(explosion, 3)
             );
             let fix = "use `params.option=put` and put-call parity";
-            self.add("/params/option", "infinite-variance", detail, fix);
+            self.add("/params/option", FailureCode::InfiniteVariance, detail, fix);
         }
     }
 
@@ -129,14 +130,14 @@ impl Found {
                 false => "the option is knocked out and worthless",
             };
             let detail = format!("the spot {:?} already breaches the barrier {:?}: {worth}", gbm.spot, barrier.level);
-            self.add("/params/barrier", "barrier-breached", detail, "check `barrier` and `direction`");
+            self.add("/params/barrier", FailureCode::BarrierBreached, detail, "check `barrier` and `direction`");
         } else if !is_monitoring_explicit {
             let detail = format!(
                 "the barrier is monitored on only {}, so the price differs from that of a continuously monitored barrier",
                 counted(barrier.steps().into(), "date")
             );
             let fix = "use `params.monitoring=continuous`, or confirm with `params.monitoring=discrete`";
-            self.add("/params/monitoring", "discrete-monitoring", detail, fix);
+            self.add("/params/monitoring", FailureCode::DiscreteMonitoring, detail, fix);
         }
     }
 
@@ -147,12 +148,12 @@ impl Found {
         {
             let detail = "every variance is 1, so `covariance` looks like a correlation matrix";
             let fix = "multiply entry (i, j) by the volatilities of assets i and j";
-            self.add("/params/covariance", "correlation-matrix", detail, fix);
+            self.add("/params/covariance", FailureCode::CorrelationMatrix, detail, fix);
         }
         if let Some(q) = quantiles.first().filter(|_| quantiles.iter().all(|q| *q > 0.5)) {
             let detail = "the samples are returns, so quantiles above 0.5 describe gains rather than losses";
             let fix = format!("for the {}% VaR, use `quantiles={}`", rounded(100.0 * q), argument(1.0 - q));
-            self.add("/quantiles", "upper-tail", detail, fix);
+            self.add("/quantiles", FailureCode::UpperTail, detail, fix);
         }
     }
 
@@ -161,12 +162,12 @@ impl Found {
         if spec.antithetic && describes_spread {
             let detail = "with antithetic sampling, the variance, histogram and quantiles describe the averages of \
                           pairs, which are less spread out than the model's values";
-            self.add("/antithetic", "antithetic-distribution", detail, "use `antithetic=false`");
+            self.add("/antithetic", FailureCode::AntitheticDistribution, detail, "use `antithetic=false`");
         }
         if spec.exact_tail && plan::keep(spec) == [0; 2] {
             let detail = "`exact_tail` has no effect: it applies to quantiles other than the median with fewer \
                           than a million samples beyond them";
-            self.add("/exact_tail", "no-exact-tail", detail, "use `exact_tail=false`");
+            self.add("/exact_tail", FailureCode::NoExactTail, detail, "use `exact_tail=false`");
         }
         let tail = |q: &f64| q.min(1.0 - q);
         let extreme = spec.quantiles().iter().filter(|q| tail(q) > 0.0).min_by(|a, b| tail(a).total_cmp(&tail(b)));
@@ -178,7 +179,7 @@ impl Found {
             };
             let detail = format!("with only {}, {subject} unreliable", counted(spec.samples, "sample"));
             let fix = format!("use at least `samples={}`", needed.max(SAMPLES_RELIABLE_MIN));
-            self.add("/samples", "too-few-samples", detail, fix);
+            self.add("/samples", FailureCode::TooFewSamples, detail, fix);
         }
     }
 }

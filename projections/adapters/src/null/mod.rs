@@ -11,8 +11,8 @@ use crate::faults::Faults;
 use crate::json;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{FailureCode, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, SpecFault,
 };
@@ -94,7 +94,12 @@ impl Adapter for Null {
         let read = fields::describe().read::<Spec>(spec, &mut faults);
         if shard_cells.is_some() {
             let detail = "`shard_cells` does not apply to null jobs";
-            faults.add("/shard_cells", "not-applicable", detail, "remove it, and set `shards` in the spec instead");
+            faults.add(
+                "/shard_cells",
+                FailureCode::NotApplicable,
+                detail,
+                "remove it, and set `shards` in the spec instead",
+            );
         }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::new() })
@@ -156,7 +161,7 @@ mod tests {
     use super::*;
     use alloc::string::String;
 
-    fn check(text: &str) -> Result<String, Vec<(String, &'static str)>> {
+    fn check(text: &str) -> Result<String, Vec<(String, FailureCode)>> {
         let value = serde_json::from_str(text).expect("valid JSON");
         let text = |c: CheckedSpec| String::from_utf8(c.spec).expect("UTF-8");
         Null.check_spec(&value, None).map(text).map_err(|f| f.into_iter().map(|f| (f.pointer, f.code)).collect())
@@ -172,14 +177,17 @@ mod tests {
     #[test]
     fn each_fault_has_its_pointer_and_code() {
         let one = |text: &str| check(text).map_err(|f| f[0].clone()).expect_err("invalid spec");
-        assert_eq!(one("[]"), ("/spec".into(), "wrong-type"));
-        assert_eq!(one("{}"), ("/spec/shards".into(), "missing-field"));
-        assert_eq!(one(r#"{"shards":0}"#), ("/spec/shards".into(), "out-of-range"));
-        assert_eq!(one(r#"{"shards":-1}"#), ("/spec/shards".into(), "out-of-range"));
-        assert_eq!(one(r#"{"shards":4294967297}"#), ("/spec/shards".into(), "out-of-range"));
-        assert_eq!(one(r#"{"shards":1.5}"#), ("/spec/shards".into(), "wrong-type"));
-        assert_eq!(one(r#"{"shards":1,"payload_bytes":65537}"#), ("/spec/payload_bytes".into(), "out-of-range"));
-        assert_eq!(one(r#"{"shards":1,"slep_us":1}"#), ("/spec/slep_us".into(), "unknown-field"));
+        assert_eq!(one("[]"), ("/spec".into(), FailureCode::WrongType));
+        assert_eq!(one("{}"), ("/spec/shards".into(), FailureCode::MissingField));
+        assert_eq!(one(r#"{"shards":0}"#), ("/spec/shards".into(), FailureCode::OutOfRange));
+        assert_eq!(one(r#"{"shards":-1}"#), ("/spec/shards".into(), FailureCode::OutOfRange));
+        assert_eq!(one(r#"{"shards":4294967297}"#), ("/spec/shards".into(), FailureCode::OutOfRange));
+        assert_eq!(one(r#"{"shards":1.5}"#), ("/spec/shards".into(), FailureCode::WrongType));
+        assert_eq!(
+            one(r#"{"shards":1,"payload_bytes":65537}"#),
+            ("/spec/payload_bytes".into(), FailureCode::OutOfRange)
+        );
+        assert_eq!(one(r#"{"shards":1,"slep_us":1}"#), ("/spec/slep_us".into(), FailureCode::UnknownField));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
+use forge_event::FailureCode;
 use forge_projections::adapter::Blobs;
 
 /// The number of offsets that are checked at a time.
@@ -16,7 +17,7 @@ const PART_OFFSETS: u64 = 1 << 16;
 
 fn invalid(detail: String) -> FileFault {
     let fix = "write the count, then count + 1 offsets, all as little-endian 64-bit integers, and then the pickles";
-    FileFault::new("bad-items", detail, fix)
+    FileFault::new(FailureCode::BadItems, detail, fix)
 }
 
 fn index_bytes(count: u32) -> u64 {
@@ -32,10 +33,10 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
     }
     items.read(0, &mut word, blobs)?;
     match u64::from_le_bytes(word) {
-        0 => Err(FileFault::new("bad-items", "there are no items", "submit at least one")),
+        0 => Err(FileFault::new(FailureCode::BadItems, "there are no items", "submit at least one")),
         count if count > ITEMS_MAX => {
             let detail = format!("{count} items exceed the limit of {ITEMS_MAX}");
-            Err(FileFault::new("too-many-items", detail, "split the job, or do more work in each call"))
+            Err(FileFault::new(FailureCode::TooManyItems, detail, "split the job, or do more work in each call"))
         }
         count if index_bytes(count as u32) > size => {
             Err(invalid(format!("the items have {size} bytes, which is too short for the offsets of {count}")))

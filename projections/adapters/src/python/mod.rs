@@ -28,7 +28,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::{Digest, JobId, ShardIndex};
+use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::adapter::{
     Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
     SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
@@ -111,23 +111,38 @@ impl Adapter for Python {
         let mut faults = Faults::default();
         let read: Option<Spec> = fields::describe().read(spec, &mut faults);
         if shard_cells.is_some() {
-            faults.add("/shard_cells", "not-applicable", "`shard_cells` does not apply to Python calls", "remove it");
+            faults.add(
+                "/shard_cells",
+                FailureCode::NotApplicable,
+                "`shard_cells` does not apply to Python calls",
+                "remove it",
+            );
         }
         if read.as_ref().is_some_and(|read| read.has_outputs() && read.batch_size > 1) {
-            faults.add("/spec/batch_size", "not-applicable", "calls with output files cannot be batched", "remove it");
+            faults.add(
+                "/spec/batch_size",
+                FailureCode::NotApplicable,
+                "calls with output files cannot be batched",
+                "remove it",
+            );
         }
         read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
         if read.as_ref().is_some_and(|read| read.packages.is_some() && read.options.software().is_some()) {
             faults.add(
                 "/spec/packages",
-                "not-applicable",
+                FailureCode::NotApplicable,
                 "`packages` cannot be added to an image or a conda environment",
                 "make them part of it",
             );
         }
         // The hub copies the values of each.
         if read.as_ref().is_some_and(|read| BTreeSet::from_iter(&read.argument_jobs).len() < read.argument_jobs.len()) {
-            faults.add("/spec/argument_jobs", "out-of-range", "a job is listed more than once", "list each job once");
+            faults.add(
+                "/spec/argument_jobs",
+                FailureCode::OutOfRange,
+                "a job is listed more than once",
+                "list each job once",
+            );
         }
         let read = faults.finish(read)?;
         read.tasks(1).map_err(|fault| vec![fault])?;
@@ -175,8 +190,8 @@ impl Adapter for Python {
         ExecutionPolicy { software, ..spec.options.policy(spec.batch_size) }
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
-        code == command::software::ENVIRONMENT_FAILED
+    fn is_permanent(&self, code: FailureCode) -> bool {
+        code == FailureCode::EnvironmentFailed
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {

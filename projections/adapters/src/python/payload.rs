@@ -6,8 +6,8 @@ use crate::encoding;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,8 @@ impl Payload {
             Some(spec) => serde_json::from_slice(spec),
             None => serde_json::from_slice(&blobs.whole(&self.spec, INLINE_BYTES_MAX as u64)?),
         };
-        let mut spec: Spec = spec.map_err(|error| Fault::new("bad-payload", format!("invalid spec: {error}")))?;
+        let mut spec: Spec =
+            spec.map_err(|error| Fault::new(FailureCode::BadPayload, format!("invalid spec: {error}")))?;
         crate::command::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
         Ok(spec)
     }

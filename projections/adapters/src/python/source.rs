@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -48,7 +48,9 @@ impl Source {
             Source::Blob(digest) => blobs.read(digest, first, buffer),
             Source::Inline { bytes } => {
                 let part = usize::try_from(first).ok().and_then(|first| bytes.get(first..)?.get(..buffer.len()));
-                buffer.copy_from_slice(part.ok_or_else(|| Fault::new("blob-unreadable", "inline data is too short"))?);
+                buffer.copy_from_slice(
+                    part.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "inline data is too short"))?,
+                );
                 Ok(())
             }
         }

@@ -35,7 +35,7 @@ fn fault(model: &str, at: &str, value: Value, code: &str) -> String {
         parent.insert(name.into(), value);
     }
     let faults = check(&spec, None).expect_err("invalid spec");
-    let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code)).collect();
+    let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code.name())).collect();
     assert!(found.iter().any(|(p, c)| p.starts_with(&format!("/spec{at}")) && *c == code), "{at}: {faults:?}");
     assert!(faults.iter().all(|f| !f.detail.is_empty()));
     faults[0].fix.clone().unwrap_or_default()
@@ -55,7 +55,7 @@ fn every_invalid_input_yields_one_error_with_a_suggestion() {
     for case in &cases.rejected {
         let found = faults(&cases, case.kind, &case.spec, case.shard_cells);
         let message = |f: &SpecFault| !f.detail.is_empty() && f.fix.as_ref().is_some_and(|fix| !fix.is_empty());
-        let one = matches!(&found[..], [f] if f.pointer == case.pointer && f.code == case.code && message(f));
+        let one = matches!(&found[..], [f] if f.pointer == case.pointer && f.code.name() == case.code && message(f));
         if !one {
             wrong.push(format!(
                 "{}, {}: expected {} {}, found {found:?}",
@@ -160,7 +160,7 @@ fn outputs_need_their_parameters() {
     let mut spec = good("european");
     spec["outputs"] = json!(["hist", "quantiles"]);
     let faults = check(&spec, None).expect_err("edges and quantiles are missing");
-    let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code)).collect();
+    let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code.name())).collect();
     assert_eq!(found, [("/spec/hist", "missing-field"), ("/spec/quantiles", "missing-field")]);
 }
 

@@ -41,7 +41,7 @@ impl Checker {
         let is_blamed = |fault: &SpecFault| {
             let pointer = &fault.pointer;
             let here = *pointer == at || pointer.strip_prefix(&at).is_some_and(|rest| rest.starts_with('/'));
-            here && VALUE_FAULTS.contains(&fault.code)
+            here && VALUE_FAULTS.contains(&fault.code.name())
         };
         let faults = self.faults(&self.with(example, object, name, Some(value)));
         faults.into_iter().filter(is_blamed).collect()
@@ -86,7 +86,7 @@ impl Checker {
     /// Checks that the fault for an unknown field lists exactly the described ones.
     fn names(&self, example: &Value, object: &str, fields: &[Field]) {
         let faults = self.faults(&self.with(example, object, "qqqqqqqqqqqq", Some(json!(1))));
-        let unknown = faults.iter().find(|fault| fault.code == "unknown-field");
+        let unknown = faults.iter().find(|fault| fault.code.name() == "unknown-field");
         let unknown = unknown.unwrap_or_else(|| panic!("{}{object} accepts unknown fields: {faults:?}", self.kind));
         let listed = unknown.detail.split_once("expected one of ");
         let mut known: Vec<&str> = listed.map_or(vec![], |(_, list)| list.split(", ").collect());
@@ -100,7 +100,7 @@ impl Checker {
         let without = self.with(example, object, field.name, None);
         let at = format!("/spec{object}/{}", field.name);
         let faults = self.faults(&without);
-        let is_missing = faults.iter().any(|fault| fault.code == "missing-field" && fault.pointer == at);
+        let is_missing = faults.iter().any(|fault| fault.code.name() == "missing-field" && fault.pointer == at);
         let context =
             format!("{}{object}/{}: {:?}, faults without it: {faults:?}", self.kind, field.name, field.presence);
         match &field.presence {

@@ -15,7 +15,7 @@ fn file(version: u8, text: &str, data: usize) -> Vec<u8> {
 }
 
 fn fault(text: &str, data: usize) -> &'static str {
-    Header::of_slice(&file(1, text, data)).expect_err("invalid file").code
+    Header::of_slice(&file(1, text, data)).expect_err("invalid file").code.name()
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn truncated_files_are_rejected() {
     let mut bytes = Header::c_order(Dtype::F64, &[1]).encode();
     bytes.extend([0; 8]);
     for cut in 0..bytes.len() {
-        let code = Header::of_slice(&bytes[..cut]).expect_err("truncated file").code;
+        let code = Header::of_slice(&bytes[..cut]).expect_err("truncated file").code.name();
         let expected = match cut {
             0 => "not-npy",
             1..128 => "npy-truncated",
@@ -122,14 +122,14 @@ fn truncated_files_are_rejected() {
         };
         assert_eq!(code, expected, "{cut}");
     }
-    assert_eq!(Header::of_slice(b"PK\x03\x04").map_err(|f| f.code), Err("not-npy"));
-    assert_eq!(Header::of_slice(b"\x93NUMPY\x04\x00\x00\x00").map_err(|f| f.code), Err("npy-version"));
+    assert_eq!(Header::of_slice(b"PK\x03\x04").map_err(|f| f.code.name()), Err("not-npy"));
+    assert_eq!(Header::of_slice(b"\x93NUMPY\x04\x00\x00\x00").map_err(|f| f.code.name()), Err("npy-version"));
     let long = [&b"\x93NUMPY"[..], &[2, 0], &70_000u32.to_le_bytes()].concat();
-    assert_eq!(Header::of_slice(&long).map_err(|f| f.code), Err("npy-header-too-long"));
+    assert_eq!(Header::of_slice(&long).map_err(|f| f.code.name()), Err("npy-header-too-long"));
 }
 
 #[test]
 fn fault_points_at_its_field() {
     let fault = Header::of_slice(b"").expect_err("it is empty").at("/spec/A");
-    assert_eq!((&*fault.pointer, fault.code, fault.fix.is_some()), ("/spec/A", "not-npy", true));
+    assert_eq!((&*fault.pointer, fault.code.name(), fault.fix.is_some()), ("/spec/A", "not-npy", true));
 }

@@ -1,13 +1,12 @@
 //! What an adapter reports about a job that it cannot process.
 
 use alloc::string::String;
-use forge_event::{Diagnostic, EffectFailure, Runs};
+use forge_event::{Diagnostic, EffectFailure, FailureCode, Runs};
 
 /// Why planning, validation or reduction failed. It becomes the job's `error`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// A kebab-case code: the adapter's own, or one from [`super::Blobs`].
-    pub code: &'static str,
+    pub code: FailureCode,
     /// What was found. The log may record it, so the fix belongs in [`super::Adapter::advice`].
     pub detail: String,
     /// The shards of the first stage of which at least one has a wrong result, if that is the fault.
@@ -15,13 +14,13 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub fn new(code: &'static str, detail: impl Into<String>) -> Fault {
+    pub fn new(code: FailureCode, detail: impl Into<String>) -> Fault {
         Fault { code, detail: detail.into(), suspects: Runs::default() }
     }
 
     /// Returns the fault for an output that failed its final check. The hub has the `suspects` computed again.
     pub fn wrong_output(suspects: Runs) -> Fault {
-        Fault { suspects, ..Fault::new("wrong-output", "the output failed its final check") }
+        Fault { suspects, ..Fault::new(FailureCode::WrongOutput, "the output failed its final check") }
     }
 }
 
@@ -30,6 +29,6 @@ impl From<Fault> for EffectFailure {
         if !suspects.is_empty() {
             return EffectFailure::WrongOutput(suspects);
         }
-        EffectFailure::Reported(Diagnostic { code: code.into(), text: detail })
+        EffectFailure::Reported(Diagnostic { code, text: detail })
     }
 }

@@ -5,7 +5,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Range;
-use forge_event::ShardIndex;
+use forge_event::{FailureCode, ShardIndex};
 
 /// How much a job relies on each result of a stage, which decides how those are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -60,7 +60,9 @@ pub trait Reducer: Adapter {
     /// The job fails with this fault.
     fn reduce(&self, past: &JobProgress<'_>, _blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let document = past.stages.last().and_then(|stage| stage.accumulator.finish());
-        document.ok_or_else(|| Fault::new("no-document", "the accumulator alone does not determine a result document"))
+        document.ok_or_else(|| {
+            Fault::new(FailureCode::NoDocument, "the accumulator alone does not determine a result document")
+        })
     }
 
     /// Returns an upper bound on the size of a stage's accumulator. It counts against the project's quota while the job

@@ -194,7 +194,7 @@ event_data! { |e, cx|
     EffectStarted "effect.started" { effect: String, try_number: u8, node: String }
     EffectFailed "effect.failed" {
         effect: String, try_number: u8,
-        code: String = e.failure.code().into(), detail: String = message::of_effect(e.effect, &e.failure),
+        code: String = e.failure.code().name().into(), detail: String = message::of_effect(e.effect, &e.failure),
     }
     JobReduced "job.reduced" {
         effect: String = EffectId::Reduce { job: e.job, version: e.version }.to_string(),
@@ -213,7 +213,7 @@ event_data! { |e, cx|
         evidence: Digest,
     }
     JobFailed "job.failed" {
-        code: String = e.failure.code().into(), detail: String = message::of_job(e.job, &e.failure),
+        code: String = e.failure.code().name().into(), detail: String = message::of_job(e.job, &e.failure),
     }
     JobCancelled "job.cancelled" { reason: Option<String> }
     JobRetired "job.retired" { job: String }
@@ -230,14 +230,14 @@ event_data! { |e, cx|
     ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
     ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
     ShardAbandoned "shard.abandoned" {
-        agent: String, shards: Runs, code: String = e.cause.code().into(), detail: String = message::of_task(&e.cause),
+        agent: String, shards: Runs, code: String = e.cause.code().name().into(), detail: String = message::of_task(&e.cause),
     }
     AgentExcluded "job.agent_excluded" { agent: String, until: String }
     AgentReadmitted "job.agent_readmitted" { agent: String }
     ShardSkipped "shard.skipped" { shards: Runs }
     ResultsDoubted "results.doubted" { shards: Runs }
     ShardReportedFailed "shard.reported_failed" {
-        agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String,
+        agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String = e.code.name().into(),
     }
     AttemptLogged "attempt.logged" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,

@@ -317,9 +317,7 @@ fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Jo
 
 pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     let is_bounded = match &e.failure {
-        EffectFailure::Reported(Diagnostic { code, text }) => {
-            code.len() <= NAME_BYTES_MAX && text.len() <= limits::ATTEMPT_LOG_BYTES_MAX
-        }
+        EffectFailure::Reported(Diagnostic { text, .. }) => text.len() <= limits::ATTEMPT_LOG_BYTES_MAX,
         EffectFailure::WrongOutput(suspects) => suspects.is_canonical(),
         EffectFailure::Memory { pointer, .. } => pointer.len() <= NAME_BYTES_MAX,
         _ => true,

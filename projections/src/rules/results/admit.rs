@@ -4,9 +4,7 @@ use crate::adapter::Adapters;
 use crate::aggregation::UNSIGNED_COUNT_MAX;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
-use forge_event::limits::{
-    ATTEMPT_LOG_BYTES_MAX, CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX, JOB_SHARDS_MAX, NAME_BYTES_MAX,
-};
+use forge_event::limits::{ATTEMPT_LOG_BYTES_MAX, CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 
 /// Maximum total size of one job's checkpoints.
@@ -78,7 +76,6 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
 
 pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
-    ensure(e.code.len() <= NAME_BYTES_MAX, || Rejection::internal("the failure code is too long"))?;
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
     let first = roles.next().flatten();

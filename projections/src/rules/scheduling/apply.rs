@@ -129,15 +129,15 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
         text.push('…');
     }
-    let reason = match e.code.as_str() {
-        ShardReportedFailed::DISK_FULL => RequeueReason::DiskFull,
-        ShardReportedFailed::NOT_STARTED_IN_TIME if world.jobs[e.job].metering.is_some() => RequeueReason::HandedBack,
+    let reason = match e.code {
+        FailureCode::AgentDiskFull => RequeueReason::DiskFull,
+        FailureCode::NotStartedInTime if world.jobs[e.job].metering.is_some() => RequeueReason::HandedBack,
         _ if raise_reservation(world, e) => RequeueReason::Underestimated,
         _ => RequeueReason::Failed,
     };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
-    end_without_result(world, end, reason, Some(Diagnostic { code: e.code.clone(), text }));
+    end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
     }
@@ -145,9 +145,9 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 
 /// Doubles the resource that a shard of a built-in kind has run out of, and returns whether it could get more.
 fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
-    let resource: fn(&mut Resources) -> &mut u64 = match e.code.as_str() {
-        ShardReportedFailed::OUT_OF_MEMORY => |resources| &mut resources.memory_bytes,
-        ShardReportedFailed::SCRATCH_LIMIT => |resources| &mut resources.scratch_bytes,
+    let resource: fn(&mut Resources) -> &mut u64 = match e.code {
+        FailureCode::OutOfMemory => |resources| &mut resources.memory_bytes,
+        FailureCode::ScratchLimit => |resources| &mut resources.scratch_bytes,
         _ => return false,
     };
     let mut is_raised = false;

@@ -22,7 +22,7 @@ pub const PERMANENT_ATTEMPTS: u16 = 2;
 const FULL_DISK_ATTEMPTS_MAX: u16 = 16;
 /// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
 /// like any other, because an agent chooses the size of its result.
-const OVERSIZED_RESULT: [&str; 2] = [Failure::HUB_MEMORY, ShardReportedFailed::OVER_QUOTA];
+const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, FailureCode::BlobQuotaExceeded];
 /// Maximum number of agents that are searched for one of another provider.
 pub const AGENTS_SEEN_MAX: usize = 256;
 /// Maximum number of requeued shards that a job may have at a time.
@@ -57,7 +57,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&Diagnostic| {
         !is_excused(reason)
-            && would_recur(adapter, &reported.code)
+            && would_recur(adapter, reported.code)
             && attempts >= PERMANENT_ATTEMPTS
             && is_corroborated(world, id, first)
     };
@@ -86,8 +86,8 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 }
 
 /// Returns whether a failure with this code would recur however often the attempt was repeated.
-pub fn would_recur(adapter: &dyn Adapter, code: &str) -> bool {
-    adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code) || code == "blob-lost"
+pub fn would_recur(adapter: &dyn Adapter, code: FailureCode) -> bool {
+    adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code) || code == FailureCode::BlobLost
 }
 
 /// Returns how many of the attempts up to `last` count against shards: not speculative ones, excused ones or those before

@@ -39,7 +39,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     let world = &*d.world;
     let job = &d.world.jobs[id];
     let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
-    let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), &reported.code));
+    let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), reported.code));
     let limit = own_limit.unwrap_or(ATTEMPTS_MAX).min(if is_permanent { PERMANENT_ATTEMPTS } else { u16::MAX });
     // These attempts may have run the program, and a client's own limit says how often that may happen.
     let is_strict = own_limit.is_some() && matches!(reason, RequeueReason::Expired | RequeueReason::Crashed);

@@ -21,7 +21,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let (end, named) = match failure {
         Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
         // No result is to blame for the state of the blob store.
-        _ if job.submitted.verify == Some(Verify::None) || failure.code().starts_with("blob-") => return false,
+        _ if job.submitted.verify == Some(Verify::None) || failure.code().is_about_a_blob() => return false,
         Failure::Effect(EffectId::Plan { .. } | EffectId::Reduce { .. }, EffectFailure::Reported(_)) => {
             (ShardIndex::MAX, None)
         }

@@ -1,7 +1,7 @@
 //! A fake adapter for tests. Its accumulator counts results and XORs their digests, so it is order-independent.
 
 use core::ops::Range;
-use forge_event::{Digest, DurationMs, ShardIndex};
+use forge_event::{Digest, DurationMs, FailureCode, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering, Plan,
@@ -140,7 +140,7 @@ impl Adapter for Fake {
     fn check_spec(&self, spec: &serde_json::Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let fault = || SpecFault {
             pointer: "/spec/shards".into(),
-            code: "out-of-range",
+            code: FailureCode::OutOfRange,
             detail: "shards must be between 1 and 2^32".into(),
             fix: None,
         };
@@ -199,8 +199,8 @@ impl Adapter for Fake {
         }
     }
 
-    fn is_permanent(&self, code: &str) -> bool {
-        code == "bad-input"
+    fn is_permanent(&self, code: FailureCode) -> bool {
+        code == FailureCode::BadInput
     }
 
     fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {

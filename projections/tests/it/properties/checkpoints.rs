@@ -86,7 +86,7 @@ fn checkpoint_of_failed_attempt_is_discarded() {
     let (mut hub, job, [first, _]) = resumable();
     checkpoint(&mut hub, first, 10).unwrap();
     let epoch = hub.epoch(first);
-    let code = "crashed".into();
+    let code = FailureCode::Crashed;
     let shards = Runs::one(0);
     hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0);

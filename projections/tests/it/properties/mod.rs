@@ -159,7 +159,7 @@ impl Driver {
             Action::Fail { agent, count_max } => {
                 let agent = pick(&self.agents, agent).unwrap();
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
-                let code = if count_max == 2 { ShardReportedFailed::NOT_STARTED_IN_TIME } else { "crashed" }.into();
+                let code = if count_max == 2 { FailureCode::NotStartedInTime } else { FailureCode::Crashed };
                 vec![ShardReportedFailed { job, agent, epoch: epoch(self, agent), attempt, shards, code }.into()]
             }
             Action::Checkpoint { agent, cells, bad } => {

@@ -74,7 +74,7 @@ fn failed_shard_still_counts_against_the_quota() {
     let joined = hub.joined(agent, NodeId(1), 8, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     let epoch = hub.epoch(agent);
-    let code = "crashed".into();
+    let code = FailureCode::Crashed;
     let shards = Runs::span(0, 1);
     hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert!(hub.leases(agent).is_empty(), "no other shard should start while both are backing off");
@@ -184,7 +184,7 @@ fn blobs_and_accumulators_are_limited() {
     assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     hub.run_effect(job).unwrap();
     let error = hub.leader.jobs.get(job).unwrap().error.clone().unwrap();
-    assert_eq!(error.code(), "accumulator-budget-exceeded");
+    assert_eq!(error.code(), FailureCode::AccumulatorBudgetExceeded);
 }
 
 fn submission_of(project: ProjectId, mib: u64, stages: u64) -> JobSubmitted {

@@ -103,7 +103,7 @@ impl Fixture {
                 let shards = Runs::one(shard);
                 if (STAGE_SHARDS..self.impossible_below).contains(&shard.into()) && shard % 3 > 0 {
                     let epoch = self.hub.epoch(agent);
-                    let code = "bad-input".into();
+                    let code = FailureCode::BadInput;
                     ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into()
                 } else {
                     self.hub.received(agent, job, attempt, shards, self.result(agent, shard))

@@ -86,8 +86,10 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     for _ in 0..4 {
         let shards = Runs::ascending(hub.leases(agent).iter().map(|lease| lease.shard));
         assert_eq!(shards.count(), 4096);
-        hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code: "flaky".into() }.into()])
-            .unwrap();
+        hub.batch(vec![
+            ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code: FailureCode::Killed }.into(),
+        ])
+        .unwrap();
     }
     assert_eq!(hub.leases(agent), []);
 

@@ -182,7 +182,7 @@ impl Runner {
                 if outcome == "finish" {
                     self.hub.outcome(running.effect, try_number).into()
                 } else {
-                    let code = command.text("code").unwrap_or("broken".into());
+                    let code = failure_code(command.text("code"));
                     let failure = EffectFailure::Reported(Diagnostic { code, text: "as scripted".into() });
                     EffectFailed { effect: running.effect, try_number, failure }.into()
                 }
@@ -259,7 +259,7 @@ impl Runner {
             }
             ["fails", what] => {
                 let (job, shards) = shards(what);
-                let code = command.text("code").unwrap_or("crashed".into());
+                let code = failure_code(command.text("code"));
                 ShardReportedFailed { job: self.jobs[job], agent, epoch, attempt, shards, code }.into()
             }
             _ => panic!("unknown agent command: {}", command.words.join(" ")),
@@ -387,4 +387,9 @@ fn limits(command: &Command<'_>) -> Limits {
     limits.set(JobLimit::MaxAttempts, command.options.get("attempts").map(|count| count.parse().unwrap()));
     limits.set(JobLimit::MaxConcurrency, command.options.get("concurrency").map(|count| count.parse().unwrap()));
     limits
+}
+
+/// Returns the failure code that a script names, which is `crashed` by default.
+fn failure_code(name: Option<String>) -> FailureCode {
+    name.map_or(FailureCode::Crashed, |name| FailureCode::from_name(&name).expect("the failure code should exist"))
 }

@@ -284,7 +284,7 @@ impl Simulation {
                 Response::Nothing => {}
                 Response::Failed => {
                     let shards = Runs::one(shard);
-                    let code = "crashed".into();
+                    let code = FailureCode::Crashed;
                     facts.push(ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into());
                 }
                 Response::Leaves => {

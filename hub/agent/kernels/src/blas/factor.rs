@@ -8,11 +8,11 @@ use crate::host::{Host, Stop};
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_adapters::blas::cholesky::{NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE};
 use forge_adapters::blas::gemm::{Gemm, transposed};
 use forge_adapters::blas::payload::FactorTile;
 use forge_adapters::blas::spec::dtype_name;
 use forge_adapters::blas::view::MatrixView;
+use forge_event::FailureCode;
 
 /// Computes and encodes a tile.
 ///
@@ -90,12 +90,12 @@ impl Solver<'_> {
                 let root = dtype.round(libm::sqrt(pivot));
                 if pivot <= 0.0 && pivot.is_finite() {
                     let detail = format!("A is not positive definite: at row {row}, the pivot is {pivot:?}");
-                    return Err(Stop::failed(NOT_POSITIVE_DEFINITE, detail));
+                    return Err(Stop::failed(FailureCode::NotPositiveDefinite, detail));
                 }
                 if !(root >= dtype.min_normal() && root.is_finite()) {
                     let dtype = dtype_name(dtype);
                     let detail = format!("at row {row}, the pivot is {pivot:?}, which is out of range for {dtype}");
-                    return Err(Stop::failed(PIVOT_OUT_OF_RANGE, detail));
+                    return Err(Stop::failed(FailureCode::PivotOutOfRange, detail));
                 }
                 column[..col].fill(0.0);
                 column[col] = root;

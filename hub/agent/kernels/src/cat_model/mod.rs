@@ -22,7 +22,7 @@ use forge_adapters::cat_model::formats::{
 use forge_adapters::cat_model::inputs;
 use forge_adapters::cat_model::spec::MEMBERS_MAX;
 use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
 use perturb::Walk;
 use portfolio::Portfolio;
@@ -66,7 +66,7 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
 
 /// The error for a blob that does not match the payload.
 pub fn unreadable(what: &str) -> Stop {
-    Stop::failed("blob-unreadable", format!("{what} do not match the plan"))
+    Stop::failed(FailureCode::BlobUnreadable, format!("{what} do not match the plan"))
 }
 
 fn parse(files: &Files, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
@@ -89,7 +89,10 @@ impl Blobs for Reporting<'_> {
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let done = self.done.replace(self.done.get() + buffer.len() as u64);
-        self.host.borrow_mut().progress(done, self.total).map_err(|_| Fault::new(Stop::CANCELLED, "cancelled"))?;
+        self.host
+            .borrow_mut()
+            .progress(done, self.total)
+            .map_err(|_| Fault::new(FailureCode::Cancelled, "cancelled"))?;
         self.host.borrow().blobs().read(digest, first, buffer)
     }
 

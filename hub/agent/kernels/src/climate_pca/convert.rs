@@ -16,6 +16,7 @@ use forge_adapters::climate_pca::spec::{Mask, Selection};
 use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
 use forge_adapters::encoding::encode;
 use forge_adapters::npy::Dtype;
+use forge_event::FailureCode;
 
 /// Maximum magnitude of an input value, chosen so that sums of squares stay finite.
 const VALUE_MAX: f64 = 1e60;
@@ -181,7 +182,7 @@ impl Output {
         }
         if self.pieces.len() == RUN_PIECES_MAX {
             let gib = (RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX) >> 30;
-            return Err(Stop::failed("too-large", format!("the values exceed {gib} GiB")));
+            return Err(Stop::failed(FailureCode::TooLarge, format!("the values exceed {gib} GiB")));
         }
         let (blob, _) = host.blobs().put(&mut core::iter::once(Ok(core::mem::take(&mut self.rows))))?;
         self.pieces.push(Piece { blob, samples: core::mem::take(&mut self.samples), dtype: self.dtype });
@@ -216,8 +217,8 @@ fn invalid_value(source: &Source, sample: u64, row: &[f64], order: &[u32]) -> St
     let found = order.iter().map(|index| row[*index as usize]).zip(source.grid.order(false));
     let (value, point) = found.into_iter().find(|(value, _)| value.abs() > VALUE_MAX).expect("a value is out of range");
     let (code, what) = match value.is_infinite() {
-        true => ("infinite-value", "is infinite or a fill value"),
-        false => ("value-too-large", "exceeds 1e60 in magnitude"),
+        true => (FailureCode::InfiniteValue, "is infinite or a fill value"),
+        false => (FailureCode::ValueTooLarge, "exceeds 1e60 in magnitude"),
     };
     Stop::failed(code, format!("sample {sample}, grid point {:?} {what}", source.grid.position(point.into())))
 }

@@ -6,6 +6,7 @@ use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
 use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Operation, Payload, ProbeResult, SegmentFile, Stage};
 use forge_conformance::MemoryBlobs;
+use forge_event::FailureCode;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::{Value, json};
@@ -146,7 +147,7 @@ fn an_output_that_is_known_to_be_too_large_fails_before_encoding() {
     for (spec, tracks) in [(json!({}), vec![audio(AudioCodec::PcmS24); 3]), (bitrate, Vec::new())] {
         let mut job = Job::new(spec);
         job.probe(&outline(tracks));
-        assert_eq!(job.plan().map_err(|fault| fault.code), Err("output-too-large"));
+        assert_eq!(job.plan().map_err(|fault| fault.code), Err(FailureCode::OutputTooLarge));
     }
 }
 
@@ -156,7 +157,7 @@ fn at_constant_quality_an_output_that_is_too_large_fails_after_a_sample() {
     job.probe(&outline(Vec::new()));
     // Only the second half is hard to compress.
     let fault = job.encode(|position| segment(if position < 500 { 9 } else { 150 << 20 })).expect_err("73 GiB");
-    assert_eq!((fault.code, job.shard_counts()), ("output-too-large", vec![1, 63]));
+    assert_eq!((fault.code, job.shard_counts()), (FailureCode::OutputTooLarge, vec![1, 63]));
 }
 
 #[test]
@@ -219,11 +220,14 @@ fn segments_that_cannot_be_joined_fail_the_job() {
     };
     assert_eq!(
         code(&|shard| EncodedSegment { headers_hash: (shard == 7).into(), ..segment(9) }),
-        Some("segment-mismatch")
+        Some(FailureCode::SegmentMismatch)
     );
-    assert_eq!(code(&|shard| EncodedSegment { frames_lost: (shard == 7).into(), ..segment(9) }), Some("input-damaged"));
-    assert_eq!(code(&|_| EncodedSegment { file: None, ..segment(9) }), Some("no-frames"));
-    assert_eq!(code(&|position| segment(if position == 0 { 64 << 30 } else { 9 })), Some("output-too-large"));
+    assert_eq!(
+        code(&|shard| EncodedSegment { frames_lost: (shard == 7).into(), ..segment(9) }),
+        Some(FailureCode::InputDamaged)
+    );
+    assert_eq!(code(&|_| EncodedSegment { file: None, ..segment(9) }), Some(FailureCode::NoFrames));
+    assert_eq!(code(&|position| segment(if position == 0 { 64 << 30 } else { 9 })), Some(FailureCode::OutputTooLarge));
 }
 
 #[test]

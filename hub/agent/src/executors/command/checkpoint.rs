@@ -6,7 +6,7 @@ use crate::blobs::is_refusal;
 use crate::machine::disk;
 use crate::runner::{Workspace, tree};
 use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Fault;
 use std::os::unix::fs::FileExt;
 
@@ -33,8 +33,9 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
         }
         entries.push(entry);
     }
-    let blobs =
-        attempt.blobs().ok_or_else(|| Fault::new("blob-not-granted", "the task cannot upload its checkpoint"))?;
+    let blobs = attempt
+        .blobs()
+        .ok_or_else(|| Fault::new(FailureCode::BlobNotGranted, "the task cannot upload its checkpoint"))?;
     let parts = found.iter().flat_map(|file| contents(workspace, file));
     let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries))]))?;
     match blobs.deliver(&digest, &upload) {
@@ -48,6 +49,7 @@ fn contents(workspace: &Workspace, file: &Found) -> impl Iterator<Item = Result<
         let path = file.source.as_deref().unwrap_or_default();
         let mut bytes = vec![0; (part.end - part.start) as usize];
         let read = tree::open_file(workspace.work(), path).and_then(|file| file.read_exact_at(&mut bytes, part.start));
-        read.map(|()| bytes).map_err(|error| Fault::new("scratch-unreadable", format!("cannot read `{path}`: {error}")))
+        read.map(|()| bytes)
+            .map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("cannot read `{path}`: {error}")))
     })
 }

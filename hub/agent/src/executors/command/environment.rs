@@ -4,7 +4,7 @@ use super::gpus;
 use crate::executors::environments::Installed;
 use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable, tree};
 use forge_adapters::command::check_path;
-use forge_event::{LeaseId, Resources};
+use forge_event::{FailureCode, LeaseId, Resources};
 use forge_kernels::host::Stop;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -140,16 +140,16 @@ impl Environment {
     pub fn not_started(&self, name: &str, errno: Errno, workspace: &Workspace) -> Stop {
         if let Some(launcher) = self.launcher.first() {
             let detail = format!("cannot run the agent's launcher `{launcher}`: {errno}");
-            return Stop::failed("launcher-failed", detail);
+            return Stop::failed(FailureCode::LauncherFailed, detail);
         }
         let relative = name.trim_start_matches("./");
         let input = check_path(relative).ok().and_then(|()| tree::open_file(workspace.work(), relative).ok());
         let is_name = !name.contains('/');
         let code = match errno {
-            Errno::NOENT if input.is_some() && !is_name => "interpreter-not-found",
-            Errno::NOENT => "program-not-found",
-            Errno::TOOBIG => "arguments-too-long",
-            _ => "program-not-started",
+            Errno::NOENT if input.is_some() && !is_name => FailureCode::InterpreterNotFound,
+            Errno::NOENT => FailureCode::ProgramNotFound,
+            Errno::TOOBIG => FailureCode::ArgumentsTooLong,
+            _ => FailureCode::ProgramNotStarted,
         };
         let why = match (errno, input) {
             (Errno::NOENT, None) if workspace.has_image() => {

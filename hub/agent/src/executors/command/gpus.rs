@@ -2,6 +2,7 @@
 
 use crate::machine::gpu_model;
 use crate::runner::{Mount, on_path};
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -81,7 +82,7 @@ impl Gpus {
         let mut free = self.free();
         if free.len() < count as usize {
             let detail = format!("the task needs {count} GPUs, but only {} are free", free.len());
-            return Err(Stop::failed("gpu-unavailable", detail));
+            return Err(Stop::failed(FailureCode::GpuUnavailable, detail));
         }
         Ok(Assigned { gpus: free.drain(..count as usize).collect(), owner: self.clone() })
     }

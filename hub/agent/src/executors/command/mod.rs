@@ -21,7 +21,7 @@ use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, 
 use forge_adapters::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
 };
-use forge_event::JobId;
+use forge_event::{FailureCode, JobId};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Blobs, Fault};
 use rustix::io::Errno;
@@ -250,7 +250,8 @@ pub(super) fn outcome_of(end: End) -> Result<Outcome, Errno> {
 }
 
 pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
-    Attempt::of(host).ok_or_else(|| Stop::failed("no-attempt", "a task needs a host that provides an `Attempt`"))
+    Attempt::of(host)
+        .ok_or_else(|| Stop::failed(FailureCode::NoAttempt, "a task needs a host that provides an `Attempt`"))
 }
 
 /// Passes a running task's output to its logs, and stops it when its shard is cancelled.

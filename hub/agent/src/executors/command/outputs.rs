@@ -6,7 +6,7 @@ use forge_adapters::command::{
     EntryKind, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TreeEntry,
     check_path, resolve_link,
 };
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Fault;
 use rustix::fs::{FileType, readlinkat};
 use rustix::io::Errno;
@@ -108,7 +108,8 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
         Ok(OutputFile { entry, contents })
     };
     let files: io::Result<_> = outputs.into_iter().map(open).collect();
-    let files = files.map_err(|error| Fault::new("scratch-unreadable", format!("cannot read an output: {error}")))?;
+    let files =
+        files.map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("cannot read an output: {error}")))?;
     Ok((files, Arc::into_inner(folder).and_then(|folder| folder.into_inner().ok())))
 }
 
@@ -240,7 +241,9 @@ impl<'a> Search<'a> {
                 self.reject(path);
                 Ok(None)
             }
-            Err(error) => Err(Fault::new("scratch-unreadable", format!("cannot read the output `{path}`: {error}"))),
+            Err(error) => {
+                Err(Fault::new(FailureCode::ScratchUnreadable, format!("cannot read the output `{path}`: {error}")))
+            }
         }
     }
 }

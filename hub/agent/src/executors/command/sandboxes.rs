@@ -9,7 +9,7 @@ use crate::runner::{
     self, Access, InputSpace, Isolation, Limits, Mount, ProcessSpec, Sandbox, SharedInputs, Workspace,
 };
 use forge_adapters::command::{Outcome, TaskOptions};
-use forge_event::{LeaseId, Resources};
+use forge_event::{FailureCode, LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Sandboxes {
     /// `network-not-allowed`.
     pub fn check_network(&self, is_wanted: bool) -> Result<(), Stop> {
         if is_wanted && !self.allows_network {
-            return Err(Stop::failed("network-not-allowed", "this agent does not allow the network"));
+            return Err(Stop::failed(FailureCode::NetworkNotAllowed, "this agent does not allow the network"));
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Sandboxes {
         let volumes = self.volumes.select(&options.volumes, attempt)?;
         if options.image.is_some() && !self.sandbox.isolation().has_namespaces() {
             return Err(Stop::failed(
-                "sandbox-unavailable",
+                FailureCode::SandboxUnavailable,
                 "this agent cannot run images, because it cannot create namespaces",
             ));
         }

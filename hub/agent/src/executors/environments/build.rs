@@ -7,9 +7,8 @@ use crate::runner::{
     Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SharedInputs, Workspace, staging,
     tree,
 };
-use forge_adapters::command::software::ENVIRONMENT_FAILED;
 use forge_adapters::command::{InputFile, TreeEntry};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
@@ -198,7 +197,7 @@ impl Build<'_> {
             End::Exited(0) => return Ok(()),
             End::NotExecuted(errno) => {
                 return Err(Stop::failed(
-                    "installer-not-started",
+                    FailureCode::InstallerNotStarted,
                     format!("cannot run `{name}` in the sandbox: {}", io::Error::from_raw_os_error(errno)),
                 ));
             }
@@ -256,9 +255,9 @@ pub fn tree_bytes(root: &Path) -> u64 {
 }
 
 pub fn failed(reason: &str) -> Stop {
-    Stop::failed(ENVIRONMENT_FAILED, format!("cannot install the job's software: {reason}"))
+    Stop::failed(FailureCode::EnvironmentFailed, format!("cannot install the job's software: {reason}"))
 }
 
 pub fn unwritable(error: io::Error) -> Stop {
-    disk::fault("scratch-unwritable", "the directory of an environment", &error).into()
+    disk::fault(FailureCode::ScratchUnwritable, "the directory of an environment", &error).into()
 }

@@ -7,6 +7,7 @@ use super::build::{Builder, Installed, failed, unwritable};
 use crate::runner::{Access, Mount, readable, tree};
 use forge_adapters::command::check_path;
 use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software, package_urls};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -17,7 +18,7 @@ const VARIABLES_BYTES_MAX: u64 = 1 << 20;
 pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mut dyn Host) -> Result<Installed, Stop> {
     tracing::info!(packages = conda.name, "building a conda environment");
     let micromamba = super::micromamba()
-        .ok_or_else(|| Stop::failed("micromamba-not-found", "this agent does not have micromamba"))?;
+        .ok_or_else(|| Stop::failed(FailureCode::MicromambaNotFound, "this agent does not have micromamba"))?;
     let list = host.blobs().whole(&conda.config, CONFIG_BYTES_MAX)?;
     let packages: Option<Vec<_>> = package_urls(&String::from_utf8_lossy(&list)).map(package).collect();
     let packages = packages.filter(|packages| packages.len() == conda.archives.len());

@@ -11,8 +11,8 @@ pub(super) use build::{Build, Builder, Installed, failed, tree_bytes, unwritable
 use super::TaskConfig;
 use crate::runner::{Isolation, Sandbox};
 use forge_adapters::command::TaskOptions;
-use forge_adapters::command::software::{ARCHITECTURE, ENVIRONMENT_FAILED, Format};
-use forge_event::{Digest, ProjectId};
+use forge_adapters::command::software::{ARCHITECTURE, Format};
+use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -75,7 +75,7 @@ impl Cache {
     ) -> Vec<Arc<Installed>> {
         match built {
             Ok(installed) => self.environments.push((key, installed.clone())),
-            Err(failure @ Stop::Failed { code: ENVIRONMENT_FAILED, .. }) => {
+            Err(failure @ Stop::Failed { code: FailureCode::EnvironmentFailed, .. }) => {
                 self.failures.push((key, Instant::now(), memory_bytes, failure.clone()));
             }
             Err(_) => {}

@@ -16,7 +16,7 @@ use forge_adapters::ffmpeg::outline::{Outline, Role};
 use forge_adapters::ffmpeg::rate_control::{TRIAL_CRF_PERCENTS, TrialSizes, bytes_at};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
 use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -283,7 +283,7 @@ impl<'a> Encoder<'a> {
         let is_damaged = has_rejected_packets || tool::is_logged(&["corrupt decoded frame"], scratch)?;
         let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
-            ended.map_err(|error| error.into_stop("encode-failed"))?;
+            ended.map_err(|error| error.into_stop(FailureCode::EncodeFailed))?;
             attempt.written = Written::read(SEGMENT, 0, scratch, host)?;
         }
         let times = &mut attempt.written.times;

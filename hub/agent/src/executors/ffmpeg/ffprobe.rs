@@ -3,6 +3,7 @@
 use super::timestamps::{TICKS_MAX, TimeBase, hash};
 use super::tool::{self, ToolError};
 use crate::runner::{STDOUT, Scratch};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use serde::Deserialize;
 use serde_json::Value;
@@ -182,7 +183,7 @@ impl Written {
             -show_data_hash murmur3 -of csv {}",
             tool::input(file, tool::OUTPUT_DEMUXERS)
         );
-        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop("output-mismatch"))?;
+        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::OutputMismatch))?;
         let mut written = Written::default();
         for line in tool::lines(STDOUT, scratch)? {
             match line.split(',').collect::<Vec<_>>()[..] {

@@ -3,6 +3,7 @@
 use super::packets::Occurrences;
 use forge_adapters::ffmpeg::outline::WARNINGS_MAX;
 use forge_adapters::results::format::counted;
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 
 pub struct Findings {
@@ -26,7 +27,7 @@ impl Findings {
     ///
     /// # Errors
     /// Fails with `code` if the job is `strict`.
-    pub fn defect(&mut self, code: &'static str, problem: &str, remedy: &str) -> Result<(), Stop> {
+    pub fn defect(&mut self, code: FailureCode, problem: &str, remedy: &str) -> Result<(), Stop> {
         if self.is_strict {
             return Err(Stop::failed(code, problem));
         }

@@ -21,6 +21,7 @@ use crate::machine::cpu_class;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::sync::OnceLock;
 
@@ -35,7 +36,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
     let Some(own_class) = agent_class() else {
         return Err(Stop::failed(
-            "ffmpeg-missing",
+            FailureCode::FfmpegMissing,
             "`ffmpeg` or `ffprobe` is not on the agent's PATH, or does not run in its sandbox",
         ));
     };

@@ -9,6 +9,7 @@ use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, Outline, Role, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{MuxResult, ProbeResult, SegmentFile};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 
 /// The scratch file that the output is written to.
@@ -52,10 +53,12 @@ pub fn run(
         );
     }
     let meter = Meter::frames(files.iter().map(|file| u64::from(file.frame_count)).sum(), 200..850);
-    muxer.write(&segments, &options, meter, &scratch, host)?.map_err(|error| error.into_stop("mux-failed"))?;
+    muxer
+        .write(&segments, &options, meter, &scratch, host)?
+        .map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     let has_decoding_errors = tool::is_logged(&DECODING_ERRORS, &scratch)?;
     if has_decoding_errors && spec.strict {
-        return Err(Stop::failed("audio-unreadable", tool::summarize_log(&scratch)));
+        return Err(Stop::failed(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)));
     }
     let times = Written::read(OUTPUT, video, &scratch, host)?.times;
     let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;
@@ -75,7 +78,7 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
     let expected: usize = files.iter().map(|file| file.frame_count as usize).sum();
     let (Some(first), Some(last), true) = (times.first(), times.last(), times.len() == expected) else {
         let detail = format!("the output has {} frames, but {expected} were encoded", times.len());
-        return Err(Stop::failed("output-mismatch", detail));
+        return Err(Stop::failed(FailureCode::OutputMismatch, detail));
     };
     let shift = first - first_pts(&files[0]);
     let tolerance = u64::from(timescale >= ROUNDED_TIMESCALE_MIN);
@@ -85,7 +88,10 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
         (own, rest) = rest.split_at(file.frame_count as usize);
         let is_placed = own.first().is_some_and(|time| time.abs_diff(first_pts(file) + shift) <= tolerance);
         if !is_placed || hash_times(own) != file.times_hash {
-            return Err(Stop::failed("output-mismatch", format!("the timestamps of segment {position} have changed")));
+            return Err(Stop::failed(
+                FailureCode::OutputMismatch,
+                format!("the timestamps of segment {position} have changed"),
+            ));
         }
     }
     Ok((first.unsigned_abs(), last.unsigned_abs()))

@@ -5,6 +5,7 @@ use super::timestamps::{MICROSECONDS, rescale};
 use super::tool::{self, INPUT};
 use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::outline::FRAMES_MAX;
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeMap;
 
@@ -98,7 +99,7 @@ impl Listing {
     pub fn read(streams: &[Stream], demuxer: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Listing, Stop> {
         let entries = "packet=stream_index,pts,dts,duration,size,pos,flags";
         let args = format!("-v warning -show_entries {entries} -of csv=p=0 {}", tool::input(INPUT, demuxer));
-        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop("input-unreadable"))?;
+        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::InputUnreadable))?;
         let mut listed: BTreeMap<u16, _> = streams.iter().map(|s| (s.index, (StreamPackets::default(), s))).collect();
         let mut frames = 0;
         for (index, packet) in tool::lines(STDOUT, scratch)?.filter_map(|line| parse(&line)) {
@@ -106,7 +107,10 @@ impl Listing {
             packets.add(packet, stream);
             frames += usize::from(stream.is_video());
             if frames > FRAMES_MAX {
-                return Err(Stop::failed("too-many-frames", format!("input exceeds the limit of {FRAMES_MAX} frames")));
+                return Err(Stop::failed(
+                    FailureCode::TooManyFrames,
+                    format!("input exceeds the limit of {FRAMES_MAX} frames"),
+                ));
             }
         }
         Ok(Listing {

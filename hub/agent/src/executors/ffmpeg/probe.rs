@@ -17,7 +17,7 @@ use forge_adapters::ffmpeg::estimates::frame_ns;
 use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_US_MAX, TIMESCALE_MAX, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::ProbeResult;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 
 /// The least encoding time of a default segment, which keeps the cost of starting ffmpeg below a tenth.
@@ -49,9 +49,17 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     tracks::retain_usable(&mut source.media.streams, spec, &source.listing, &mut findings)?;
     let remuxed = source.remove_discontinuities(&mut findings, &scratch, host)?;
     if is_truncated {
-        findings.defect("input-truncated", "the source is truncated", "the output ends with its last packet")?;
+        findings.defect(
+            FailureCode::InputTruncated,
+            "the source is truncated",
+            "the output ends with its last packet",
+        )?;
     } else if has_corrupt_packets {
-        findings.defect("input-damaged", "the source has corrupt packets", "video and audio may have glitches")?;
+        findings.defect(
+            FailureCode::InputDamaged,
+            "the source has corrupt packets",
+            "video and audio may have glitches",
+        )?;
     }
     host.progress(600, 1000)?;
 
@@ -62,7 +70,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let times = index.times();
     let frame = first_frame(&index, stream, demuxer, &scratch, host)?;
     let (Some(&first), Some(&last), Some(frame)) = (times.first(), times.last(), frame) else {
-        return Err(Stop::failed("no-frames", format!("no frame of {} can be decoded", stream.label())));
+        return Err(Stop::failed(FailureCode::NoFrames, format!("no frame of {} can be decoded", stream.label())));
     };
     let origin_us = match (spec.keep_offset, remuxed) {
         (false, _) => source.media.start_us(),
@@ -76,7 +84,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let is_replaced = origin_us == source.media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&demuxer);
     let origin_us = origin_us - i64::from(is_replaced);
     if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
-        return Err(Stop::failed("time-out-of-range", format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
+        return Err(Stop::failed(FailureCode::TimeOutOfRange, format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
     }
     check_duplicates(&index, &times, &mut findings)?;
     let is_last = |packet: &&Packet| packet.pts == Some(last) && packet.duration > 0 && index.has_pts;
@@ -108,7 +116,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
 
     Encoder::new(spec, &outline, &video).trial(&scratch, host)?.map_err(|error| {
         let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
-        error.into_stop(if is_unsupported { "unsupported-codec" } else { "encode-failed" })
+        error.into_stop(if is_unsupported { FailureCode::UnsupportedCodec } else { FailureCode::EncodeFailed })
     })?;
     if losses::has_alpha(&frame.pix_fmt) {
         // The muxer has to know whether the alpha channel has survived.
@@ -119,7 +127,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
     else {
-        return Err(Stop::failed("encode-failed", "the trial's output has no decodable frame"));
+        return Err(Stop::failed(FailureCode::EncodeFailed, "the trial's output has no decodable frame"));
     };
     losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings);
     losses::of_tracks(&tracks, &output, spec, &mut findings);
@@ -137,7 +145,10 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     outline.preroll_frames = video.index.preroll_frames(&outline.segments);
     outline.warnings = findings.into_warnings();
     if !outline.is_valid() {
-        return Err(Stop::failed("unsupported-input", "the frame size, duration or packet count exceeds its limit"));
+        return Err(Stop::failed(
+            FailureCode::UnsupportedInput,
+            "the frame size, duration or packet count exceeds its limit",
+        ));
     }
     host.progress(900, 1000)?;
     let outline = host.put(&encoding::encode(&outline))?;
@@ -157,9 +168,12 @@ impl Source {
         let media = match Media::probe((INPUT, demuxers), "-show_streams -show_format", scratch, host)? {
             Ok(media) => media,
             Err(error) if error.0.contains("not on whitelist") => {
-                return Err(Stop::failed("input-is-a-playlist", "the input's format references other files or URLs"));
+                return Err(Stop::failed(
+                    FailureCode::InputIsAPlaylist,
+                    "the input's format references other files or URLs",
+                ));
             }
-            Err(error) => return Err(error.into_stop("input-unreadable")),
+            Err(error) => return Err(error.into_stop(FailureCode::InputUnreadable)),
         };
         let listing = Listing::read(&media.streams, media.demuxer(), scratch, host)?;
         Ok(Source { media, listing })
@@ -169,7 +183,7 @@ impl Source {
     fn video(&self) -> Result<&Stream, Stop> {
         let videos = self.media.streams.iter().filter(|stream| stream.is_video());
         let video = videos.min_by_key(|stream| 2 - self.listing.of(stream).count.min(2));
-        video.ok_or_else(|| Stop::failed("no-video", "input has no decodable video stream"))
+        video.ok_or_else(|| Stop::failed(FailureCode::NoVideo, "input has no decodable video stream"))
     }
 
     /// Replaces a source that has timestamp discontinuities with a continuous copy, and uploads that.
@@ -189,7 +203,7 @@ impl Source {
             return Ok(None);
         }
         let problem = format!("the source has {}", located(jumps, "timestamp jump"));
-        findings.defect("non-monotonic-timestamps", &problem, "the output is continuous")?;
+        findings.defect(FailureCode::NonMonotonicTimestamps, &problem, "the output is continuous")?;
         let is_kept = |stream: &&Stream| {
             self.listing.of(stream).count > 0 && (is_continuous(stream) || stream.codec_type == "subtitle")
         };
@@ -205,7 +219,7 @@ impl Source {
             JUMP_US / 1_000_000
         );
         let meter = Meter::frames(self.listing.of(self.video()?).count, 300..500);
-        tool::ffmpeg(&args, scratch, meter, host)?.map_err(|error| error.into_stop("unsupported-input"))?;
+        tool::ffmpeg(&args, scratch, meter, host)?.map_err(|error| error.into_stop(FailureCode::UnsupportedInput))?;
         scratch.rename("copy", INPUT)?;
         let mut copy = Source::read(scratch, host)?;
         copy.media.streams.iter_mut().zip(kept).for_each(|(stream, original)| stream.number = original.number);
@@ -224,7 +238,7 @@ fn first_frame(
     for packets in [0, DAMAGED_START_PACKETS].map(|more| index.packets_to_first_frame() + more) {
         let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_streams -show_frames", stream.index);
         let media = Media::probe((INPUT, demuxer), &shown, scratch, host)?;
-        if let Some(frame) = media.map_err(|error| error.into_stop("no-frames"))?.first_frame(stream.index) {
+        if let Some(frame) = media.map_err(|error| error.into_stop(FailureCode::NoFrames))?.first_frame(stream.index) {
             return Ok(Some(frame.clone()));
         }
     }
@@ -242,7 +256,7 @@ fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings) -> Re
         return Ok(());
     }
     let problem = format!("the video has {}", located(duplicates, "duplicate timestamp"));
-    findings.defect("non-monotonic-timestamps", &problem, "those frames were delayed by one tick")
+    findings.defect(FailureCode::NonMonotonicTimestamps, &problem, "those frames were delayed by one tick")
 }
 
 /// Returns the ticks per second of the output: a multiple of the source's, where the container allows it.
@@ -280,7 +294,7 @@ fn mux_trial(
     let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
     let shown = "-show_streams -show_frames -read_intervals %+#256";
     let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), shown, scratch, host)?;
-    Ok((tracks, output.map_err(|error| error.into_stop("mux-failed"))?, position))
+    Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, position))
 }
 
 /// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.

@@ -4,7 +4,7 @@ use crate::machine::disk;
 use crate::runner::{self, Action, LOG, Limits, ProcessSpec, STDOUT, Scratch};
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::stages::{BlobRef, OUTPUT_BYTES_MAX};
-use forge_event::Resources;
+use forge_event::{FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Read};
@@ -76,7 +76,7 @@ pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<&'static str, 
     if let Some(names) = NAMES.get() {
         return Ok(names);
     }
-    ffprobe("-v error -demuxers", scratch, host)?.map_err(|error| error.into_stop("ffmpeg-missing"))?;
+    ffprobe("-v error -demuxers", scratch, host)?.map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
     let table = scratch.text(STDOUT)?;
     // After the legend, each row has flags, a name and a description.
     let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
@@ -107,7 +107,10 @@ pub fn muxer(container: Container, timescale: u32) -> String {
 pub fn upload(name: &str, scratch: &Scratch, host: &dyn Host) -> Result<BlobRef, Stop> {
     let bytes = scratch.bytes(name)?;
     if bytes > OUTPUT_BYTES_MAX {
-        return Err(Stop::failed("output-too-large", format!("{bytes} bytes exceed the limit of {OUTPUT_BYTES_MAX}")));
+        return Err(Stop::failed(
+            FailureCode::OutputTooLarge,
+            format!("{bytes} bytes exceed the limit of {OUTPUT_BYTES_MAX}"),
+        ));
     }
     let (digest, bytes) = host.blobs().put(&mut scratch.parts(name.into(), 0..bytes))?;
     Ok(BlobRef { digest, bytes })
@@ -180,7 +183,7 @@ pub struct ToolError(pub String);
 
 impl ToolError {
     /// Converts the error into a shard failure with the given code.
-    pub fn into_stop(self, code: &'static str) -> Stop {
+    pub fn into_stop(self, code: FailureCode) -> Stop {
         Stop::failed(code, self.0)
     }
 }
@@ -220,7 +223,8 @@ pub fn version_text(folder: &Path) -> Option<&'static str> {
     let ask = |tool: &str| -> Result<String, Stop> {
         let scratch = Scratch::new(folder)?;
         let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
-        run(tool, "-version", &scratch, limits, &mut || Ok(()))?.map_err(|error| error.into_stop("ffmpeg-missing"))?;
+        run(tool, "-version", &scratch, limits, &mut || Ok(()))?
+            .map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
         Ok(scratch.text(STDOUT)?)
     };
     let find = || {
@@ -244,7 +248,7 @@ fn run(
     limits: Limits,
     tick: &mut dyn FnMut() -> Result<(), Stop>,
 ) -> Result<Result<(), ToolError>, Stop> {
-    let missing = || Stop::failed("ffmpeg-missing", format!("`{tool}` is not on the agent's PATH"));
+    let missing = || Stop::failed(FailureCode::FfmpegMissing, format!("`{tool}` is not on the agent's PATH"));
     let mut program = ProcessSpec::find(tool).ok_or_else(missing)?;
     program.arguments.extend(args.split_whitespace().map(String::from));
     program.environment.extend(ENVIRONMENT.map(|(name, value)| (name.into(), value.into())));
@@ -259,7 +263,7 @@ fn run(
         // This is how a wrapper script reports that its child was killed.
         _ if code == 128 + Signal::KILL.as_raw() => Err(runner::killed(tool, Signal::KILL.as_raw())),
         // ffmpeg catches SIGINT and SIGTERM, and then exits without an error message.
-        255 if log.is_empty() => Err(Stop::failed("killed", format!("{tool} was terminated by a signal"))),
+        255 if log.is_empty() => Err(Stop::failed(FailureCode::Killed, format!("{tool} was terminated by a signal"))),
         _ if log.is_empty() => Ok(Err(ToolError(format!("{tool} failed with exit code {code}")))),
         _ => Ok(Err(ToolError(log))),
     }

@@ -7,6 +7,7 @@ use super::tool::ToolError;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, Role, TRACKS_MAX, Track};
 use forge_adapters::ffmpeg::spec::{Downmix, Spec, Subtitle};
+use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 
 /// A stream that the output should have.
@@ -48,7 +49,7 @@ pub fn retain_usable(
             }
             "audio" if !is_readable || stream.sample_rate() == 0 || stream.channels == 0 => {
                 let problem = format!("{} is empty or cannot be decoded", stream.label());
-                findings.defect("audio-unreadable", &problem, "it was dropped")?;
+                findings.defect(FailureCode::AudioUnreadable, &problem, "it was dropped")?;
             }
             "video" if stream.is_video() && listing.of(&stream).count > 0 && stream.width == 0 => {
                 findings.warn(format!("dropped {}, whose format is unknown", stream.label()));
@@ -62,7 +63,9 @@ pub fn retain_usable(
     *streams = kept;
     let exists = |track: u8| streams.iter().any(|s| s.codec_type == "audio" && s.number == u16::from(track));
     match listed.find(|audio| !exists(audio.track)) {
-        Some(audio) => Err(Stop::failed("no-such-track", format!("audio track {} is absent or empty", audio.track))),
+        Some(audio) => {
+            Err(Stop::failed(FailureCode::NoSuchTrack, format!("audio track {} is absent or empty", audio.track)))
+        }
         None => Ok(()),
     }
 }
@@ -101,7 +104,7 @@ pub fn wanted<'a>(
                 let gaps = listing.of(stream).gaps;
                 if gaps.count > 0 && choices[0].0 != AudioCodec::Copy {
                     let problem = format!("audio track {} has {}", stream.number, located(gaps, "gap"));
-                    findings.defect("audio-unreadable", &problem, "silence was inserted")?;
+                    findings.defect(FailureCode::AudioUnreadable, &problem, "silence was inserted")?;
                 }
                 choices.into_iter().map(|choice| Role::Audio(encoding(stream, choice, spec, listing))).collect()
             }
@@ -119,7 +122,7 @@ pub fn wanted<'a>(
     let count = wanted.iter().filter(|wanted| wanted.roles[0] != Role::Attachment).count();
     if count > TRACKS_MAX {
         let detail = format!("{count} tracks exceed the limit of {TRACKS_MAX}");
-        return Err(Stop::failed("unsupported-input", detail));
+        return Err(Stop::failed(FailureCode::UnsupportedInput, detail));
     }
     Ok(wanted)
 }
@@ -184,11 +187,11 @@ pub fn negotiate(
             let container = spec.container.name();
             if wanted.is_required {
                 let detail = format!("ffmpeg cannot write {label} to `{container}` as requested: {error}");
-                return Err(Stop::failed("unsupported-codec", detail));
+                return Err(Stop::failed(FailureCode::UnsupportedCodec, detail));
             }
             findings.warn(format!("dropped {label}, which ffmpeg cannot write to `{container}`"));
         }
-        try_mux(&tracks)?.map_err(|error| error.into_stop("mux-failed"))?;
+        try_mux(&tracks)?.map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     }
     for wanted in wanted {
         let is_copied = |track: &Track| match &track.role {

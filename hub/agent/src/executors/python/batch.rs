@@ -12,7 +12,7 @@ use crate::runner::{End, Halt, Usage};
 use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
-use forge_event::{Digest, LeaseId};
+use forge_event::{Digest, FailureCode, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
 use serde::Serialize;
@@ -359,7 +359,7 @@ impl<'a> Batch<'a> {
             let tail = stderr.read(stderr.written().saturating_sub(QUOTED_BYTES_MAX)).map(|part| part.bytes);
             let tail = String::from_utf8_lossy(&tail.unwrap_or_default()).replace(char::is_control, " ");
             let detail = format!("{} did not start: {why}. {tail}", process.interpreter.program);
-            Stop::failed("python-not-started", detail.trim_end())
+            Stop::failed(FailureCode::PythonNotStarted, detail.trim_end())
         };
         let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
         let (outcome, detail) = match interruption {

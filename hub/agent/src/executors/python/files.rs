@@ -8,6 +8,7 @@ use crate::executors::command::outputs::{self, Found};
 use crate::machine::disk;
 use crate::runner::{Workspace, tree};
 use forge_adapters::command::{Outcome, Pattern};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -42,7 +43,7 @@ pub fn copy(
     scratch: &Path,
     host: &mut dyn Host,
 ) -> Result<Result<Vec<OutputFile>, Outcome>, Stop> {
-    let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the call's output files", &error);
+    let unwritable = |error: io::Error| disk::fault(FailureCode::ScratchUnwritable, "the call's output files", &error);
     let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;
     let folder = Arc::new(folder);
     let mut files = Vec::new();

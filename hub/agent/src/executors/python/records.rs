@@ -2,6 +2,7 @@
 
 use crate::attempt::Contents;
 use crate::machine::disk;
+use forge_event::FailureCode;
 use forge_projections::adapter::Fault;
 use std::fs::{self, File};
 use std::io;
@@ -67,7 +68,7 @@ impl<'a> Records<'a> {
 }
 
 fn unwritable(error: io::Error) -> Fault {
-    disk::fault("scratch-unwritable", "the task's return values", &error)
+    disk::fault(FailureCode::ScratchUnwritable, "the task's return values", &error)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::blobs::{ShardBlobs, Upload, is_refusal};
 use forge_adapters::command::{
     self, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
 };
-use forge_event::{Digest, LeaseId};
+use forge_event::{Digest, FailureCode, LeaseId};
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Fault;
 use std::collections::BTreeSet;
@@ -59,7 +59,8 @@ impl Finished {
             return Ok(None);
         }
         let task = TaskResult::decode(result).zip(attempt.blobs().cloned());
-        let (result, blobs) = task.ok_or_else(|| Fault::new("not-a-task", "only a task can have logs and files"))?;
+        let (result, blobs) =
+            task.ok_or_else(|| Fault::new(FailureCode::NotATask, "only a task can have logs and files"))?;
         blobs.close();
         Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, value, blobs }))
     }
@@ -190,7 +191,7 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     let pack = Upload::Memory(bytes.into());
     // Any member's lease will do, so one that ends meanwhile does not take the other results with it.
     let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
-    let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: Stop::CANCELLED, .. })));
+    let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: FailureCode::Cancelled, .. })));
     let is_shared = members.len() > 1;
     let mut offset = 0;
     let results = members.into_iter().map(|mut member| match stored.clone() {

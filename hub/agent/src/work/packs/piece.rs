@@ -3,7 +3,7 @@
 use crate::attempt::{Contents, Log};
 use crate::machine::disk::split;
 use forge_adapters::command::Slice;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Fault;
 use std::fs::File;
 use std::io;
@@ -39,7 +39,7 @@ impl Piece<'_> {
 }
 
 fn unreadable(error: io::Error) -> Fault {
-    Fault::new("scratch-unreadable", format!("cannot read an output: {error}"))
+    Fault::new(FailureCode::ScratchUnreadable, format!("cannot read an output: {error}"))
 }
 
 impl<'a> Source<'a> {

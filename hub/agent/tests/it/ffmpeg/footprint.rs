@@ -6,7 +6,7 @@ use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::ffmpeg::stages::Stage;
 use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_event::{Digest, Resources};
+use forge_event::{Digest, FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, Blobs, Fault, Plan};
 use forge_test_support::is_full;
@@ -61,7 +61,7 @@ impl Host for Watcher<'_> {
 }
 
 /// Runs a job with one segment per shard. Returns its document or failure, and the footprint of each shard.
-fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u8>, &'static str>, Vec<Footprint>) {
+fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u8>, FailureCode>, Vec<Footprint>) {
     let blobs = MemoryBlobs::default();
     let footprints = RefCell::new(Vec::new());
     let source = blobs.keep(source);
@@ -97,8 +97,8 @@ fn exceeding_the_reservation_is_reported_as_such() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=640x360:d=1 -c:v mpeg4 source.mp4");
     let spec = json!({"video": {"codec": "libx264", "args": {"preset": "veryslow"}}, "container": "mp4"});
-    assert_eq!(watch(&dir.read("source.mp4"), spec, Some(32 << 20)).0, Err("out-of-memory"));
-    assert!(Ffmpeg.is_permanent("out-of-memory") && !Ffmpeg.is_permanent("killed"));
+    assert_eq!(watch(&dir.read("source.mp4"), spec, Some(32 << 20)).0, Err(FailureCode::OutOfMemory));
+    assert!(Ffmpeg.is_permanent(FailureCode::OutOfMemory) && !Ffmpeg.is_permanent(FailureCode::Killed));
 }
 
 #[test]

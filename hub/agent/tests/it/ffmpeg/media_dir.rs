@@ -3,7 +3,7 @@
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -118,7 +118,7 @@ pub fn bench<'a>(blobs: &'a MemoryBlobs, input: Digest, mut spec: Value, groupin
 }
 
 /// Returns the code and message of a job's failure, which must be one that is not retried on every agent.
-pub fn failure(dir: &MediaDir, source: &str, spec: Value) -> (&'static str, String) {
+pub fn failure(dir: &MediaDir, source: &str, spec: Value) -> (FailureCode, String) {
     let blobs = MemoryBlobs::default();
     let input = blobs.keep(&dir.read(source));
     let (code, detail) = bench(&blobs, input, spec, &[]).job(None, false).expect_err("the job fails");

@@ -6,6 +6,7 @@ mod media_dir;
 mod recordings;
 mod tracks;
 
+use forge_event::FailureCode;
 use forge_test_support::is_full;
 use media_dir::{MediaDir, failure, transcode, warned};
 use serde_json::json;
@@ -142,10 +143,10 @@ fn unreadable_inputs_and_references_are_rejected() {
     dir.write("stream.sdp", "v=0\nc=IN IP4 127.0.0.1\nm=video 5004 RTP/AVP 96\n");
     dir.ffmpeg("-f lavfi -i sine=d=0.1 -f lavfi -i color=s=8x8:d=0.04 -map 0 -map 1 -c:v png -disposition:v attached_pic song.m4a");
     for (source, code) in [
-        ("half.mp4", "input-truncated"),
-        ("noise", "input-unreadable"),
-        ("stream.sdp", "input-is-a-playlist"),
-        ("song.m4a", "no-video"),
+        ("half.mp4", FailureCode::InputTruncated),
+        ("noise", FailureCode::InputUnreadable),
+        ("stream.sdp", FailureCode::InputIsAPlaylist),
+        ("song.m4a", FailureCode::NoVideo),
     ] {
         assert_eq!(failure(&dir, source, json!({"strict": true})).0, code, "{source}");
     }

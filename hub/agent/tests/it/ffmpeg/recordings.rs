@@ -1,6 +1,7 @@
 //! Real-world recordings: concatenated, corrupt, starting mid-GOP, or with wrapping timestamps.
 
 use super::media_dir::{MediaDir, failure, transcode, warned};
+use forge_event::FailureCode;
 use forge_test_support::is_full;
 use serde_json::{Value, json};
 
@@ -40,7 +41,7 @@ fn steps(dir: &MediaDir, name: &str) -> Vec<i128> {
 }
 
 /// Returns the failure code and message of a `strict` job.
-fn strict_failure(dir: &MediaDir, source: &str, mut spec: Value) -> (&'static str, String) {
+fn strict_failure(dir: &MediaDir, source: &str, mut spec: Value) -> (FailureCode, String) {
     spec["strict"] = json!(true);
     failure(dir, source, spec)
 }
@@ -58,7 +59,7 @@ fn joined_recordings_continue_without_a_gap() {
     let seconds = dir.count("out", 0) as f64 / 48_000.0;
     assert!((seconds - 3.0).abs() < 0.25, "{seconds} s of audio");
     let (code, detail) = strict_failure(&dir, "joined.ts", spec(EXACT, "mov"));
-    assert!(code == "non-monotonic-timestamps" && detail.contains("jumps"), "{code}: {detail}");
+    assert!(code == FailureCode::NonMonotonicTimestamps && detail.contains("jumps"), "{code}: {detail}");
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn lost_packets_lose_only_their_own_frames() {
     let document = transcode(&dir, "lost.ts", spec(EXACT, "mov"), &[None]);
     assert_eq!(frames(&dir, "out"), frames(&dir, "lost.ts"));
     assert!(warned(&document, "undecodable") && warned(&document, "corrupt packet"), "{document}");
-    assert_eq!(strict_failure(&dir, "lost.ts", spec(EXACT, "mov")).0, "input-damaged");
+    assert_eq!(strict_failure(&dir, "lost.ts", spec(EXACT, "mov")).0, FailureCode::InputDamaged);
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn frames_with_equal_timestamps_are_kept() {
     let document = transcode(&dir, "pairs.mkv", spec(EXACT, "mov"), &[None]);
     assert!(warned(&document, "25 duplicate timestamps"), "{document}");
     assert_eq!(frames(&dir, "out"), frames(&dir, "even.mkv"));
-    assert_eq!(strict_failure(&dir, "pairs.mkv", spec(EXACT, "mov")).0, "non-monotonic-timestamps");
+    assert_eq!(strict_failure(&dir, "pairs.mkv", spec(EXACT, "mov")).0, FailureCode::NonMonotonicTimestamps);
 }
 
 #[test]

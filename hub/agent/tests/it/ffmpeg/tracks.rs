@@ -1,6 +1,7 @@
 //! What the output keeps besides the frames: tracks, flags, metadata and colour.
 
 use super::media_dir::{MediaDir, failure, transcode, warned};
+use forge_event::FailureCode;
 use forge_test_support::is_full;
 use serde_json::{Value, json};
 
@@ -79,9 +80,13 @@ fn the_trial_rejects_what_ffmpeg_would() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=64x48:d=0.2 -f lavfi -i sine=d=0.2 -c:v mpeg4 -c:a aac source.mp4");
     for (spec, expected, message) in [
-        (json!({"video": {"filters": [{"scale": [63, 48]}]}}), "encode-failed", "divisible by 2"),
-        (json!({"audio": [{"track": 1, "codec": "aac"}]}), "no-such-track", "audio track 1"),
-        (json!({"audio": [{"track": 0, "codec": "copy"}], "container": "webm"}), "unsupported-codec", "`aac`"),
+        (json!({"video": {"filters": [{"scale": [63, 48]}]}}), FailureCode::EncodeFailed, "divisible by 2"),
+        (json!({"audio": [{"track": 1, "codec": "aac"}]}), FailureCode::NoSuchTrack, "audio track 1"),
+        (
+            json!({"audio": [{"track": 0, "codec": "copy"}], "container": "webm"}),
+            FailureCode::UnsupportedCodec,
+            "`aac`",
+        ),
     ] {
         let (code, detail) = failure(&dir, "source.mp4", spec);
         assert!(code == expected && detail.contains(message), "{code}: {detail}");

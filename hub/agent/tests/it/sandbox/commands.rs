@@ -5,6 +5,7 @@ use super::runner::{SANDBOXES, failure, marker, sleepers};
 use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
 use forge_agent::runner::ProcessSpec;
+use forge_event::FailureCode;
 use forge_test_support::skip;
 use serde_json::json;
 
@@ -104,10 +105,10 @@ fn inputs_must_fit_into_the_agents_scratch_space() {
     let inputs = [("small.own", &*small), ("large.own", &*large)];
     let job = Job::configured(&SANDBOXES[0], spec, &inputs, |config| config.disk_bytes = 1 << 20);
     let code = |task| failure(job.try_run(task, &|_| false)).0;
-    assert_eq!(code(0), "inputs-too-large");
+    assert_eq!(code(0), FailureCode::InputsTooLarge);
     let beside = job.try_run(2, &|printed| {
         if !printed.is_empty() {
-            assert_eq!(code(1), "agent-disk-full");
+            assert_eq!(code(1), FailureCode::AgentDiskFull);
         }
         !printed.is_empty()
     });

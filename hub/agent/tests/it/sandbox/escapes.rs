@@ -5,6 +5,7 @@ use super::runner::{SANDBOXES, failure};
 use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
 use forge_agent::runner;
+use forge_event::FailureCode;
 use forge_test_support::skip;
 use serde_json::json;
 use std::fs::{self, Permissions};
@@ -176,7 +177,7 @@ fn the_network_needs_both_the_job_and_the_owner() {
             job.try_run(0, &|_| false).map(|ended| ended.result.outcome.is_success())
         };
         assert_eq!([run(false, true), run(true, true)], [Ok(false), Ok(true)], "{:?}", sandbox.isolation());
-        assert_eq!(failure(run(true, false)).0, "network-not-allowed");
+        assert_eq!(failure(run(true, false)).0, FailureCode::NetworkNotAllowed);
     }
 }
 

@@ -3,6 +3,7 @@
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::stage::ShardResult;
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
+use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, JobProgress, PlanHints};
 use serde_json::{Value, json};
@@ -72,7 +73,7 @@ fn convert(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Result<Vec<u8>, Stop
 }
 
 /// Returns the conversion's failure code and message, or `None` if it succeeds.
-fn fault(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Option<(&'static str, String)> {
+fn fault(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Option<(FailureCode, String)> {
     match convert(blobs, bytes, var) {
         Ok(_) => None,
         Err(Stop::Failed { code, detail }) => Some((code, detail)),
@@ -86,10 +87,13 @@ fn an_unknown_variable_gets_a_suggestion() {
     let blobs = MemoryBlobs::default();
     let reported = |name: &str, var: &str| fault(&blobs, &files[name], var).expect("there is no such variable");
     let (code, detail) = reported("packed.nc", "tt");
-    assert_eq!((code, &*detail), ("unknown-variable", "member 0: there is no variable `tt`; did you mean `var=t`?"));
+    assert_eq!(
+        (code, &*detail),
+        (FailureCode::UnknownVariable, "member 0: there is no variable `tt`; did you mean `var=t`?")
+    );
     assert!(reported("group.nc", "t").1.ends_with("did you mean `var=model/run/t`?"));
     assert!(reported("packed.nc", "precipitation").1.contains("available variables: "));
-    assert_eq!(reported("packed.nc", "season").0, "not-numeric");
+    assert_eq!(reported("packed.nc", "season").0, FailureCode::NotNumeric);
 }
 
 #[test]
@@ -115,8 +119,10 @@ fn damaged_files_never_crash_the_agent() {
 #[cfg(target_os = "linux")]
 #[test]
 fn groups_that_link_to_each_other_fail_only_their_shard() {
-    let files: [(&[u8], &str); 2] =
-        [(include_bytes!("data/cycle.nc"), "crashed"), (include_bytes!("data/paths.nc"), "out-of-memory")];
+    let files: [(&[u8], FailureCode); 2] = [
+        (include_bytes!("data/cycle.nc"), FailureCode::Crashed),
+        (include_bytes!("data/paths.nc"), FailureCode::OutOfMemory),
+    ];
     for (file, expected) in files {
         let (code, detail) = fault(&MemoryBlobs::default(), file, "t").expect("the file is rejected");
         assert!(code == expected && ClimatePca.is_permanent(code), "{code}: {detail}");

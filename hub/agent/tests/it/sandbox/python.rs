@@ -12,7 +12,7 @@ use forge_agent::host::{Host, Stop};
 use forge_agent::runner::Sandbox;
 use forge_agent::{AgentConfig, Executor};
 use forge_conformance::MemoryBlobs;
-use forge_event::{Digest, DurationMs, EventIndex, ProjectId, Resources};
+use forge_event::{Digest, DurationMs, EventIndex, FailureCode, ProjectId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_protocol::TaskTerms;
 use serde_json::json;
@@ -219,5 +219,5 @@ fn forged_reply_fails_only_its_call() {
 fn interpreter_that_does_not_start_is_quoted() {
     let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
     let (code, detail) = failure(agent.run(&[COUNT], &[("PYTHONHOME", "/nowhere")]));
-    assert!(code == "python-not-started" && detail.contains("encodings"), "{code}: {detail}");
+    assert!(code == FailureCode::PythonNotStarted && detail.contains("encodings"), "{code}: {detail}");
 }

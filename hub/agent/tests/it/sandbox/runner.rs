@@ -4,6 +4,7 @@ use super::RUNNER;
 use forge_agent::host::Stop;
 use forge_agent::runner::{Action, Isolation, LOG, Limits, ProcessSpec, STDOUT, Sandbox, Scratch};
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_event::FailureCode;
 use forge_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -42,7 +43,7 @@ fn output(sandbox: &Sandbox, scratch: &Scratch, text: &str) -> Option<String> {
     (code == 0).then(|| scratch.text(STDOUT).expect("read the output"))
 }
 
-pub fn failure(ended: Result<impl std::fmt::Debug, Stop>) -> (&'static str, String) {
+pub fn failure(ended: Result<impl std::fmt::Debug, Stop>) -> (FailureCode, String) {
     match ended {
         Err(Stop::Failed { code, detail }) => (code, detail),
         other => panic!("expected a failure, got {other:?}"),
@@ -144,7 +145,7 @@ fn what_a_task_leaves_behind_cannot_mislead_the_agent() {
     let text = "ln -s /etc/passwd link && mkfifo fifo && umask 477 && mkdir hidden && touch hidden/file";
     assert!(output(&SANDBOXES[0], &scratch, text).is_some(), "{:?}", scratch.text(LOG));
     for name in ["link", "fifo", "hidden"] {
-        assert_eq!(scratch.read(name).map_err(|fault| fault.code), Err("scratch-unreadable"), "{name}");
+        assert_eq!(scratch.read(name).map_err(|fault| fault.code), Err(FailureCode::ScratchUnreadable), "{name}");
     }
     drop(scratch);
     assert_eq!(fs::read_dir(folder.path()).expect("list the directory").count(), 0);
@@ -157,11 +158,16 @@ fn each_cause_of_failure_has_its_own_code() {
         let run = |text: &str, limits| sandbox.run(script(text), &scratch(), limits, &mut || Ok(()));
         assert_eq!(run("exit 3", limits), Ok(3));
         for (text, limits, code, cause) in [
-            ("(setsid tail /dev/zero &); sleep 1000", limits, "out-of-memory", "memory limit of 32 MiB"),
-            ("exec cat /dev/zero > one", limits, "scratch-limit", "1 MiB of scratch space"),
-            ("for n in 1 2 3; do head -c 500k /dev/zero > $n; done; sleep 1000", limits, "scratch-limit", "1 MiB"),
-            ("sleep 1000", Limits { time: Duration::ZERO, ..limits }, "time-limit", "time limit of 0 s"),
-            ("kill -SEGV $$", limits, "crashed", "bash crashed with SIGSEGV"),
+            ("(setsid tail /dev/zero &); sleep 1000", limits, FailureCode::OutOfMemory, "memory limit of 32 MiB"),
+            ("exec cat /dev/zero > one", limits, FailureCode::ScratchLimit, "1 MiB of scratch space"),
+            (
+                "for n in 1 2 3; do head -c 500k /dev/zero > $n; done; sleep 1000",
+                limits,
+                FailureCode::ScratchLimit,
+                "1 MiB",
+            ),
+            ("sleep 1000", Limits { time: Duration::ZERO, ..limits }, FailureCode::TimeLimit, "time limit of 0 s"),
+            ("kill -SEGV $$", limits, FailureCode::Crashed, "bash crashed with SIGSEGV"),
         ] {
             let (found, detail) = failure(run(text, limits));
             assert!(found == code && detail.contains(cause), "{:?}, {text}: {found}: {detail}", sandbox.isolation());
@@ -178,7 +184,7 @@ fn a_kill_from_outside_is_not_blamed_on_the_task() {
             Ok(())
         };
         let (code, detail) = failure(sandbox.run(script(&format!("exec sleep {marker}")), &scratch(), UNLIMITED, kill));
-        assert!(code == "killed" && detail.contains("memory"), "{code}: {detail}");
+        assert!(code == FailureCode::Killed && detail.contains("memory"), "{code}: {detail}");
     }
 }
 
@@ -188,7 +194,7 @@ fn a_program_that_cannot_be_run_is_named() {
         let program =
             ProcessSpec { path: "/usr/bin/missing".into(), ..ProcessSpec::find("bash").expect("bash is installed") };
         let (code, detail) = failure(sandbox.run(Action::Exec(program), &scratch(), UNLIMITED, &mut || Ok(())));
-        assert!(code == "sandbox-unavailable" && detail.contains("/usr/bin/missing"), "{code}: {detail}");
+        assert!(code == FailureCode::SandboxUnavailable && detail.contains("/usr/bin/missing"), "{code}: {detail}");
     }
 }
 

@@ -13,6 +13,7 @@ use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::task::{Cause, FailureGroup, Task};
 use forge_api::task_log::LogStream;
 use forge_client::Request;
+use forge_event::FailureCode;
 use owo_colors::Style;
 
 /// Maximum number of causes that are shown, and of tasks that are named for each.
@@ -78,7 +79,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge job logs {id} --failed"));
     }
-    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == forge_event::Failure::TASKS);
+    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
     if job.state == JobState::Failed && (!is_own_error || never_started) {
         // Something else has stopped the job, such as its deadline.

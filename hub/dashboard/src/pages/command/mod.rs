@@ -17,6 +17,7 @@ use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{self, about, grouped, shell_word};
 use forge_api::task::{Task, TaskSummary};
 use forge_api::{Code, Problem, text};
+use forge_event::FailureCode;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
@@ -111,7 +112,7 @@ impl<'j> Command<'j> {
     /// Returns whether the failures say all that the job's error would.
     pub fn explains_error(&self) -> bool {
         let is_listed = self.counts.failed > 0 && self.counts.cancelled == 0 && self.summary.is_ok();
-        is_listed && self.job.error.as_ref().is_some_and(|error| error.code == forge_event::Failure::TASKS)
+        is_listed && self.job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name())
     }
 
     /// Renders the header's button that runs the unsuccessful tasks again, if there are any.

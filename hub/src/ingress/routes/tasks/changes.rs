@@ -16,7 +16,7 @@ use forge_api::job::Job;
 use forge_api::submit::Submission;
 use forge_api::{Code, Problem};
 use forge_event::limits::LISTED_INPUTS_MAX;
-use forge_event::{JobInputsListed, Runs, TasksAdded, TasksCancelRequested, *};
+use forge_event::{FailureCode, JobInputsListed, Runs, TasksAdded, TasksCancelRequested, *};
 use forge_projections::adapter::{Fault, SpecFault};
 use forge_projections::{Command, World};
 
@@ -71,8 +71,8 @@ async fn plan(request: &ApiRequest, job: JobId, submission: Submission) -> Resul
         let tasks = adapter.tasks().expect("only jobs with tasks are open");
         let plan = plan_tasks(&hub, tasks, fact, blobs).map_err(|failure| {
             invalid(match failure {
-                EffectFailure::Reported(reported) => Fault::new("bad-input", reported.text),
-                _ => Fault::new("job-unreadable", "the files of the job's dependencies cannot be read"),
+                EffectFailure::Reported(reported) => Fault::new(FailureCode::BadInput, reported.text),
+                _ => Fault::new(FailureCode::JobUnreadable, "the files of the job's dependencies cannot be read"),
             })
         })?;
         Ok((listed.unwrap_or_default(), plan))

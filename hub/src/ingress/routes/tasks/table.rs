@@ -13,7 +13,7 @@ use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, LeaseId, Phase, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, RowOutcome, TaskRow, World};
@@ -154,8 +154,8 @@ pub struct Rows<'a> {
 fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
     let detail = format!("failed to read the job's files: {detail}");
     match code {
-        "blob-lost" => lost(detail),
-        "blob-missing" => Problem::new(Code::NotFound, detail),
+        FailureCode::BlobLost => lost(detail),
+        FailureCode::BlobMissing => Problem::new(Code::NotFound, detail),
         _ => Problem::new(Code::BlobStoreUnavailable, detail),
     }
 }

@@ -3,6 +3,7 @@
 use super::ExprFault;
 use alloc::format;
 use alloc::string::String;
+use forge_event::FailureCode;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Token<'a> {
@@ -87,10 +88,10 @@ impl<'a> Lexer<'a> {
 
     /// Returns a `bad-expression` error at byte offset `at`.
     pub fn fault(&self, at: usize, detail: String, fix: &str) -> ExprFault {
-        self.fault_of("bad-expression", at, detail, fix)
+        self.fault_of(FailureCode::BadExpression, at, detail, fix)
     }
 
-    pub fn fault_of(&self, code: &'static str, at: usize, detail: String, fix: &str) -> ExprFault {
+    pub fn fault_of(&self, code: FailureCode, at: usize, detail: String, fix: &str) -> ExprFault {
         let position = self.text[..at].chars().count() + 1;
         ExprFault { position, code, detail, fix: fix.into() }
     }

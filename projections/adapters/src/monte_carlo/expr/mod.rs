@@ -13,6 +13,7 @@ mod parser;
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 
 /// Maximum length of an expression.
 pub const TEXT_BYTES_MAX: usize = 4096;
@@ -67,7 +68,7 @@ pub struct ExprFault {
     /// One-based character position in the expression.
     pub position: usize,
     /// `bad-expression`, `unknown-name` or `expression-too-large`.
-    pub code: &'static str,
+    pub code: FailureCode,
     pub detail: String,
     /// A suggested fix. May be empty.
     pub fix: String,

@@ -9,6 +9,7 @@ use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::FailureCode;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Type {
@@ -73,7 +74,7 @@ pub(super) fn parse(text: &str, names: Names<'_>) -> Result<(Vec<Op>, Vec<Variab
     let mut lexer = Lexer::new(text);
     if text.len() > TEXT_BYTES_MAX {
         let detail = format!("expression is {} bytes; the limit is {TEXT_BYTES_MAX}", text.len());
-        return Err(lexer.fault_of("expression-too-large", 0, detail, "shorten it"));
+        return Err(lexer.fault_of(FailureCode::ExpressionTooLarge, 0, detail, "shorten it"));
     }
     let (next, at) = lexer.next()?;
     let mut parser = Parser { lexer, next, at, names, ops: Vec::new(), variables: Vec::new(), depth: 0 };
@@ -183,7 +184,7 @@ impl<'a> Parser<'a> {
                 (_, None) => format!("available functions: {}", functions.join(", ")),
             };
             let detail = format!("unknown function `{}`", excerpt(name));
-            return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
+            return Err(self.lexer.fault_of(FailureCode::UnknownName, at, detail, &fix));
         };
         let arity = op.arity();
         self.advance()?;
@@ -227,7 +228,7 @@ impl<'a> Parser<'a> {
             let letter = &name[..1];
             let detail = format!("variable `{}` is out of range", excerpt(name));
             let fix = format!("the last variable is {letter}{}", limit - 1);
-            return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
+            return Err(self.lexer.fault_of(FailureCode::UnknownName, at, detail, &fix));
         }
         let variable = variable(number as u32);
         let place = self.variables.iter().position(|known| *known == variable).unwrap_or(self.variables.len());
@@ -254,7 +255,7 @@ impl<'a> Parser<'a> {
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("available variables: {variables}"),
         };
-        self.lexer.fault_of("unknown-name", at, format!("unknown name `{}`", excerpt(name)), &fix)
+        self.lexer.fault_of(FailureCode::UnknownName, at, format!("unknown name `{}`", excerpt(name)), &fix)
     }
 
     fn emit(&mut self, op: Op) -> Result<(), ExprFault> {
@@ -302,6 +303,6 @@ impl<'a> Parser<'a> {
     }
 
     fn too_large(&self, detail: String) -> ExprFault {
-        self.lexer.fault_of("expression-too-large", self.at, detail, "shorten it")
+        self.lexer.fault_of(FailureCode::ExpressionTooLarge, self.at, detail, "shorten it")
     }
 }

@@ -34,7 +34,7 @@ fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn
                 Ok(_) if is_altered => Outcome::Failed("a wrong output"),
                 Ok(_) => Outcome::Succeeded,
                 Err(fault) if places.iter().all(|(_, shard)| fault.suspects.contains(*shard)) => Outcome::Traced,
-                Err(fault) => Outcome::Failed(fault.code),
+                Err(fault) => Outcome::Failed(fault.code.name()),
             };
         }
         let plan = Blas.plan(&past, PlanHints::default(), blobs).expect("a plan");

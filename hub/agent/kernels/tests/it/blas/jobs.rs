@@ -3,6 +3,7 @@
 use super::{Real, SplitMix64, cholesky, conforming, definite, every_tile, gemm, npy, stored, test_job, transposed};
 use forge_adapters::blas::Blas;
 use forge_conformance::MemoryBlobs;
+use forge_event::FailureCode;
 use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 
@@ -139,7 +140,10 @@ fn matrix_that_is_not_positive_definite_fails_the_job() {
             let spec = json!({"op": "cholesky", "dtype": "f64", "A": npy(blobs, &[20, 20], &a), "tile": tile});
             let (code, detail) =
                 test_job(spec, blobs).job(None, false).expect_err("the matrix is not positive definite");
-            assert_eq!(code, if value.is_finite() { "not-positive-definite" } else { "pivot-out-of-range" });
+            assert_eq!(
+                code,
+                if value.is_finite() { FailureCode::NotPositiveDefinite } else { FailureCode::PivotOutOfRange }
+            );
             assert!(detail.contains(&format!("row {at},")), "{detail}");
         }
     }
@@ -265,9 +269,9 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
 fn all_unused_fields_are_reported_together() {
     let spec = json!({"op": "cholesky", "dtype": "f64", "A": A, "alpha": 2, "beta": 1, "C": A, "transA": true, "tile": [2, 3]});
     let faults = Blas.check_spec(&spec, None).expect_err("invalid spec");
-    let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code)).collect();
-    let unused = ["/spec/transA", "/spec/alpha", "/spec/beta", "/spec/C"].map(|at| (at, "not-applicable"));
-    assert_eq!(found, [&unused[..], &[("/spec/tile", "out-of-range")]].concat());
+    let found: Vec<_> = faults.iter().map(|f| (&*f.pointer, f.code)).collect();
+    let unused = ["/spec/transA", "/spec/alpha", "/spec/beta", "/spec/C"].map(|at| (at, FailureCode::NotApplicable));
+    assert_eq!(found, [&unused[..], &[("/spec/tile", FailureCode::OutOfRange)]].concat());
     assert!(serde_json::from_str::<Value>("1e999").is_err(), "JSON has no infinity");
 }
 

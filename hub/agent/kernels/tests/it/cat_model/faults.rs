@@ -3,6 +3,7 @@
 use super::{EXPOSURE, Job, TRACKS, base_spec};
 use forge_adapters::Registry;
 use forge_conformance::MemoryBlobs;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
@@ -48,7 +49,7 @@ fn kind_of_vulnerability_curve_is_implied_by_its_fields() {
         assert!(spec.contains(expected), "{spec}");
     }
     let faults = check(&with("/vulnerability", json!({"v": [30]}))).expect_err("half a table");
-    assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/vulnerability/mdr", "missing-field"));
+    assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/vulnerability/mdr", FailureCode::MissingField));
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn file_errors_include_the_line_number() {
     let mut missing = Job::new(TRACKS, EXPOSURE, base_spec());
     missing.blobs = MemoryBlobs::default();
     let faults = check(&missing).expect_err("there are no blobs");
-    assert!(faults.iter().all(|f| f.code == "blob-missing") && faults.len() == 2);
+    assert!(faults.iter().all(|f| f.code == FailureCode::BlobMissing) && faults.len() == 2);
 }
 
 #[test]

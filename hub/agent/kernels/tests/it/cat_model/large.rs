@@ -6,6 +6,7 @@ use forge_adapters::cat_model::formats::{Parsed, Payload, decode, encode};
 use forge_adapters::cat_model::inputs::HUB_BYTES_MAX;
 use forge_adapters::cat_model::verify;
 use forge_conformance::{MemoryHost, TestJob};
+use forge_event::FailureCode;
 use forge_kernels::cat_model as kernel;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
@@ -101,6 +102,6 @@ fn wrong_outcome_of_parsing_is_flagged_or_refused() {
         tracks.wind_max = tracks.wind_max * factors.0;
         exposure.total_value = exposure.total_value * factors.1;
         let outcome = kernel::run(&encode(&payload), &mut MemoryHost::new(&small.blobs));
-        assert!(matches!(outcome, Err(Stop::Failed { code: "blob-unreadable", .. })), "{outcome:?}");
+        assert!(matches!(outcome, Err(Stop::Failed { code: FailureCode::BlobUnreadable, .. })), "{outcome:?}");
     }
 }

@@ -3,6 +3,7 @@
 use super::{EXPOSURE, Job, TRACKS, base_spec, float, near};
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
+use forge_event::FailureCode;
 use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
@@ -173,7 +174,10 @@ fn six_hourly_pressures_are_interpolated() {
     let mut strict = of(true);
     strict.spec["strict"] = json!(true);
     let found = faults(&strict);
-    assert_eq!((found[0].pointer.as_str(), found[0].code, found.len()), ("/spec/tracks", "missing-pressure", 1));
+    assert_eq!(
+        (found[0].pointer.as_str(), found[0].code, found.len()),
+        ("/spec/tracks", FailureCode::MissingPressure, 1)
+    );
 }
 
 const ANDREW: &str = "AL041992,             ANDREW,      3,\n\
@@ -216,7 +220,7 @@ fn unusable_storm_keeps_its_track_index() {
     assert!(rows.len() == 8 && rows[..4].iter().all(|row| row.loss == 0.0) && rows[4].loss > 0.0);
     assert!(warnings[0].starts_with("1 storm assigned zero loss"), "{warnings:?}");
     let alone = faults(&job("hurdat2", nothing.as_bytes(), EXPOSURE.as_bytes()));
-    assert_eq!((alone[0].code, alone.len()), ("missing-pressure", 1));
+    assert_eq!((alone[0].code, alone.len()), (FailureCode::MissingPressure, 1));
 }
 
 #[test]
@@ -243,5 +247,5 @@ fn rates_can_be_a_npy_blob() {
     job.spec["rates"] = json!(job.blobs.keep(&file).to_string());
     assert_eq!(job.run(), expected);
     job.spec["rates"] = json!(job.blobs.keep(b"0.1\n0.2\n").to_string());
-    assert_eq!((faults(&job)[0].pointer.as_str(), faults(&job)[0].code), ("/spec/rates", "not-npy"));
+    assert_eq!((faults(&job)[0].pointer.as_str(), faults(&job)[0].code), ("/spec/rates", FailureCode::NotNpy));
 }

@@ -3,6 +3,7 @@
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
+use forge_event::FailureCode;
 use forge_projections::adapter::{Adapter, SpecFault};
 use serde_json::{Value, json};
 
@@ -20,13 +21,13 @@ fn faults(blobs: &MemoryBlobs, spec: &Value) -> Result<String, Vec<SpecFault>> {
     Ok(String::from_utf8(checked.spec).expect("canonical JSON is UTF-8"))
 }
 
-fn first(blobs: &MemoryBlobs, spec: &Value) -> (String, &'static str, String) {
+fn first(blobs: &MemoryBlobs, spec: &Value) -> (String, FailureCode, String) {
     let faults = faults(blobs, spec).expect_err("the input is bad");
     (faults[0].pointer.clone(), faults[0].code, faults[0].fix.clone().unwrap_or_default())
 }
 
 /// Returns the first error after changing one field of a valid spec.
-fn changed(field: &str, value: Value) -> (String, &'static str, String) {
+fn changed(field: &str, value: Value) -> (String, FailureCode, String) {
     let blobs = MemoryBlobs::default();
     let mut spec = good(&blobs);
     if value == "REMOVE" {
@@ -37,13 +38,13 @@ fn changed(field: &str, value: Value) -> (String, &'static str, String) {
     first(&blobs, &spec)
 }
 
-fn expect(found: (String, &'static str, String), pointer: &str, code: &str) -> String {
+fn expect(found: (String, FailureCode, String), pointer: &str, code: FailureCode) -> String {
     assert_eq!((&*found.0, found.1), (pointer, code));
     found.2
 }
 
 /// Returns the first error for a member with these bytes. `more` overrides spec fields.
-fn member(bytes: &[u8], more: Value) -> (String, &'static str, String) {
+fn member(bytes: &[u8], more: Value) -> (String, FailureCode, String) {
     let blobs = MemoryBlobs::default();
     let mut spec = good(&blobs);
     spec["members"] = json!([blobs.keep(bytes).to_string()]);
@@ -55,7 +56,7 @@ fn member(bytes: &[u8], more: Value) -> (String, &'static str, String) {
 
 const NETCDF: &str = r#"{"layout":"netcdf","var":"t","lat":"from_file","mask":"fill"}"#;
 
-fn netcdf_member(bytes: &[u8]) -> (String, &'static str, String) {
+fn netcdf_member(bytes: &[u8]) -> (String, FailureCode, String) {
     member(bytes, serde_json::from_str(NETCDF).expect("JSON"))
 }
 
@@ -86,17 +87,20 @@ fn valid_specs_are_accepted_and_canonical() {
 
 #[test]
 fn faults_come_with_advice() {
-    assert_eq!(expect(changed("members", json!("REMOVE")), "/spec/members", "missing-field"), "add `members=@sst.nc`");
-    let near = expect(changed("weights", json!("cos_lap")), "/spec/weights", "unknown-value");
+    assert_eq!(
+        expect(changed("members", json!("REMOVE")), "/spec/members", FailureCode::MissingField),
+        "add `members=@sst.nc`"
+    );
+    let near = expect(changed("weights", json!("cos_lap")), "/spec/weights", FailureCode::UnknownValue);
     assert_eq!(near, "did you mean `cos_lat`?");
-    let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", "not-netcdf");
+    let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", FailureCode::NotNetcdf);
     assert!(fix.contains("cdo -f nc4 copy"), "{fix}");
     let with = |variables: &[Variable]| netcdf_member(&netcdf(false, GRID, 0, variables));
     let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
-    assert_eq!(expect(with(&[north(), other]), "/spec/var", "unknown-variable"), "did you mean `var=tt`?");
-    assert_eq!(expect(with(&[north()]), "/spec/var", "unknown-variable"), "available variables: lat");
+    assert_eq!(expect(with(&[north(), other]), "/spec/var", FailureCode::UnknownVariable), "did you mean `var=tt`?");
+    assert_eq!(expect(with(&[north()]), "/spec/var", FailureCode::UnknownVariable), "available variables: lat");
     let few = member(&npy(&[3, 4, 5], &field(3, 4, 5, 1)), json!({}));
-    assert_eq!(expect(few, "/spec/modes", "out-of-range"), "set `modes=2`");
+    assert_eq!(expect(few, "/spec/modes", FailureCode::OutOfRange), "set `modes=2`");
 }
 
 #[test]
@@ -114,7 +118,7 @@ fn mismatched_longitudes_are_rejected() {
     spec["members"] = json!([from(0.0), from(0.0)]);
     assert!(faults(&blobs, &spec).is_ok());
     spec["members"] = json!([from(0.0), from(-180.0)]);
-    expect(first(&blobs, &spec), "/spec/members/1", "lon-differs");
+    expect(first(&blobs, &spec), "/spec/members/1", FailureCode::LonDiffers);
 }
 
 #[test]
@@ -141,7 +145,7 @@ fn truncated_files_are_rejected() {
     for (dimensions, count) in [(GRID, 0), (records, 8)] {
         let file = netcdf(count > 0, dimensions, count, &[north(), variable(&[0, 1, 2], DOUBLE)]);
         for cut in (4..file.len()).step_by(3) {
-            expect(netcdf_member(&file[..cut]), "/spec/members/0", "netcdf-truncated");
+            expect(netcdf_member(&file[..cut]), "/spec/members/0", FailureCode::NetcdfTruncated);
         }
     }
 }

@@ -8,6 +8,7 @@ use forge_adapters::climate_pca::stage::{Input, Payload, ShardResult, Stage, Ste
 use forge_adapters::climate_pca::verify::CHECK_MODES;
 use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
+use forge_event::FailureCode;
 use forge_kernels::host::Host;
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::{Value, json};
@@ -143,7 +144,7 @@ fn with_gram(
     blobs: &MemoryBlobs,
     spec: Value,
     change: &dyn Fn(Vec<f64>) -> Option<Vec<f64>>,
-) -> Result<Value, &'static str> {
+) -> Result<Value, FailureCode> {
     let kernel = |payload: &[u8], host: &mut dyn Host| {
         let mut payload: Payload = decode(payload).expect("a payload");
         if let Stage::Compute(_, Step::Solve { gram, .. }) = &mut payload.stage {
@@ -185,13 +186,13 @@ fn a_wrong_gram_matrix_shows_in_the_residuals() {
         document["warnings"][0].as_str().is_some_and(|text| text.starts_with("mode 1 did not converge")),
         "{document}"
     );
-    assert_eq!(with_gram(&blobs, job(&blobs, 9, 30), &off(3.0)), Err("not-converged"));
+    assert_eq!(with_gram(&blobs, job(&blobs, 9, 30), &off(3.0)), Err(FailureCode::NotConverged));
 }
 
 #[test]
 fn invalid_values_are_located() {
     let blobs = MemoryBlobs::default();
-    for (value, code) in [(f64::INFINITY, "infinite-value"), (-1e70, "value-too-large")] {
+    for (value, code) in [(f64::INFINITY, FailureCode::InfiniteValue), (-1e70, FailureCode::ValueTooLarge)] {
         let mut values = field(9, 6, 5, 3);
         values[4 * 30 + 21] = value;
         values[4 * 30 + 8] = f64::NAN;
@@ -202,7 +203,7 @@ fn invalid_values_are_located() {
     }
     let filled = [netcdf(false, GRID, 0, &[variable(&[0, 1, 2], SHORT).number("_FillValue", SHORT, 0.0)])];
     let fault = outcome(&blobs, spec_of(&blobs, &filled, json!({"mask": "nan"}))).expect_err("a fill value");
-    assert!(fault.0 == "infinite-value" && fault.1.ends_with("is infinite or a fill value"), "{fault:?}");
+    assert!(fault.0 == FailureCode::InfiniteValue && fault.1.ends_with("is infinite or a fill value"), "{fault:?}");
 }
 
 /// Matches the behavior of the `eofs` package on centered data.
@@ -219,11 +220,11 @@ fn partly_missing_points_are_masked_with_a_warning() {
     let mut reported = job(&values, false).expect("the job succeeds");
     let warning = "excluded 2 grid points with missing values in some samples, such as [0, 2] in sample 7 of member 0";
     assert_eq!(reported.as_object_mut().and_then(|fields| fields.remove("warnings")), Some(json!([warning])));
-    assert_eq!(job(&values, true).expect_err("a gap").0, "mask-differs");
+    assert_eq!(job(&values, true).expect_err("a gap").0, FailureCode::MaskDiffers);
     values.chunks_exact_mut(30).for_each(|sample| (sample[21], sample[2]) = (f64::NAN, f64::NAN));
     assert_eq!(job(&values, true), Ok(reported), "as if they were missing in all samples");
     values[..30].fill(f64::NAN);
-    assert_eq!(job(&values, false).expect_err("an empty sample").0, "all-masked");
+    assert_eq!(job(&values, false).expect_err("an empty sample").0, FailureCode::AllMasked);
 }
 
 #[test]
@@ -238,5 +239,5 @@ fn modes_that_are_rounding_error_are_dropped_or_flagged() {
     assert_eq!(double["warnings"], json!(["2 modes were requested, but the anomalies have numerical rank 1"]));
     let single = job(npy_f32(&[9, 20], &values)).expect("two modes");
     assert!(single["warnings"][0].as_str().is_some_and(|text| text.starts_with("from mode 2 on")), "{single}");
-    assert_eq!(job(npy(&[9, 20], &[0.1; 180])).expect_err("no variance").0, "rank-deficient");
+    assert_eq!(job(npy(&[9, 20], &[0.1; 180])).expect_err("no variance").0, FailureCode::RankDeficient);
 }

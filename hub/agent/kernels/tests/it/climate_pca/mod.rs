@@ -13,6 +13,7 @@ mod oracle;
 
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::{MemoryBlobs, TestJob};
+use forge_event::FailureCode;
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ pub fn spec_of(blobs: &MemoryBlobs, files: &[Vec<u8>], mut more: Value) -> Value
 }
 
 /// Runs a job once, and returns its result document or the code and detail of its error.
-pub fn outcome(blobs: &MemoryBlobs, spec: Value) -> Result<Value, (&'static str, String)> {
+pub fn outcome(blobs: &MemoryBlobs, spec: Value) -> Result<Value, (FailureCode, String)> {
     bench(blobs, spec, &[None]).job(None, false).map(|document| serde_json::from_slice(&document).expect("JSON"))
 }
 

@@ -1,6 +1,7 @@
 //! Tests the expression language against an independent evaluator and with random input.
 
 use forge_adapters::monte_carlo::expr::{DEPTH_MAX, ExprFault, Names, OPS_MAX, Program, TEXT_BYTES_MAX, Variable};
+use forge_event::FailureCode;
 use forge_kernels::math::{self, Simd};
 use forge_kernels::monte_carlo::evaluator::LANES;
 use forge_kernels::monte_carlo::expression::Machine;
@@ -49,7 +50,7 @@ fn value(text: &str) -> f64 {
     values[0]
 }
 
-fn fault(text: &str) -> (usize, &'static str, String) {
+fn fault(text: &str) -> (usize, FailureCode, String) {
     let fault = compile(text).expect_err(text);
     (fault.position, fault.code, fault.fix)
 }
@@ -113,39 +114,39 @@ fn only_constant_integer_exponents_use_repeated_squaring() {
 #[test]
 fn errors_have_a_position_and_a_suggestion() {
     for (text, position, code, fix) in [
-        ("", 1, "bad-expression", ""),
-        ("1 +", 4, "bad-expression", ""),
-        ("1 + )", 5, "bad-expression", ""),
-        ("(1 + 2", 7, "bad-expression", ""),
-        ("1 2", 3, "bad-expression", ""),
-        ("1)", 2, "bad-expression", "add the matching `(`"),
-        ("2**3", 2, "bad-expression", "use `^`"),
-        ("if(u0 = 1, 1, 2)", 7, "bad-expression", "use `==`"),
-        ("+1", 1, "bad-expression", "remove the unary `+`"),
-        ("1e", 1, "bad-expression", "add digits, as in 1e-3"),
-        ("1e999", 1, "bad-expression", ""),
-        (".", 1, "bad-expression", ""),
-        ("2u0", 2, "bad-expression", "insert an operator"),
-        ("1 + ü", 5, "bad-expression", ""),
-        ("exp + 1", 1, "bad-expression", "call it as exp(…)"),
-        ("max(1)", 6, "bad-expression", ""),
-        ("max(1, 2, 3)", 9, "bad-expression", ""),
-        ("u0 < 1", 1, "bad-expression", "use if(…, 1, 0)"),
-        ("if(u0, 1, 2)", 4, "bad-expression", "use a comparison such as x > 0"),
-        ("if(1 < u0 < 2, 1, 2)", 11, "bad-expression", CHAIN),
-        ("1 + (u0 < 2)", 5, "bad-expression", CHAIN),
-        ("log(u0)", 1, "unknown-name", "did you mean `ln`?"),
-        ("1 + sqr(u0)", 5, "unknown-name", "did you mean `sqrt`?"),
-        ("haf", 1, "unknown-name", "did you mean `half`?"),
-        ("2*u1024", 3, "unknown-name", "the last variable is u1023"),
-        ("z99999999999999999999999", 1, "unknown-name", "the last variable is z1023"),
+        ("", 1, FailureCode::BadExpression, ""),
+        ("1 +", 4, FailureCode::BadExpression, ""),
+        ("1 + )", 5, FailureCode::BadExpression, ""),
+        ("(1 + 2", 7, FailureCode::BadExpression, ""),
+        ("1 2", 3, FailureCode::BadExpression, ""),
+        ("1)", 2, FailureCode::BadExpression, "add the matching `(`"),
+        ("2**3", 2, FailureCode::BadExpression, "use `^`"),
+        ("if(u0 = 1, 1, 2)", 7, FailureCode::BadExpression, "use `==`"),
+        ("+1", 1, FailureCode::BadExpression, "remove the unary `+`"),
+        ("1e", 1, FailureCode::BadExpression, "add digits, as in 1e-3"),
+        ("1e999", 1, FailureCode::BadExpression, ""),
+        (".", 1, FailureCode::BadExpression, ""),
+        ("2u0", 2, FailureCode::BadExpression, "insert an operator"),
+        ("1 + ü", 5, FailureCode::BadExpression, ""),
+        ("exp + 1", 1, FailureCode::BadExpression, "call it as exp(…)"),
+        ("max(1)", 6, FailureCode::BadExpression, ""),
+        ("max(1, 2, 3)", 9, FailureCode::BadExpression, ""),
+        ("u0 < 1", 1, FailureCode::BadExpression, "use if(…, 1, 0)"),
+        ("if(u0, 1, 2)", 4, FailureCode::BadExpression, "use a comparison such as x > 0"),
+        ("if(1 < u0 < 2, 1, 2)", 11, FailureCode::BadExpression, CHAIN),
+        ("1 + (u0 < 2)", 5, FailureCode::BadExpression, CHAIN),
+        ("log(u0)", 1, FailureCode::UnknownName, "did you mean `ln`?"),
+        ("1 + sqr(u0)", 5, FailureCode::UnknownName, "did you mean `sqrt`?"),
+        ("haf", 1, FailureCode::UnknownName, "did you mean `half`?"),
+        ("2*u1024", 3, FailureCode::UnknownName, "the last variable is u1023"),
+        ("z99999999999999999999999", 1, FailureCode::UnknownName, "the last variable is z1023"),
     ] {
         assert_eq!(fault(text), (position, code, fix.to_string()), "{text}: {:?}", compile(text));
     }
     assert!(fault("x0 + u01").2.starts_with("available variables: u0"));
     let in_box = Program::compile("x0 + x2", Names::Box(2)).expect_err("two dimensions");
     assert_eq!((in_box.position, in_box.fix.as_str()), (6, "the last variable is x1"));
-    assert_eq!(Program::compile("u0", Names::Box(2)).expect_err("no draws").code, "unknown-name");
+    assert_eq!(Program::compile("u0", Names::Box(2)).expect_err("no draws").code, FailureCode::UnknownName);
 }
 
 const CHAIN: &str = "comparisons do not chain: use a < b && b < c, or if(c, 1, 0) to get a number";
@@ -155,15 +156,15 @@ fn limits_are_enforced_exactly() {
     let nested = |depth: usize| "(".repeat(depth) + "1" + &")".repeat(depth);
     let deepest = DEPTH_MAX as usize - 1;
     assert_eq!(value(&nested(deepest)), 1.0);
-    assert_eq!(fault(&nested(deepest + 1)).1, "expression-too-large");
-    assert_eq!(fault(&nested(2000)).1, "expression-too-large");
-    assert_eq!(fault(&("-".repeat(4000) + "1")).1, "expression-too-large");
+    assert_eq!(fault(&nested(deepest + 1)).1, FailureCode::ExpressionTooLarge);
+    assert_eq!(fault(&nested(2000)).1, FailureCode::ExpressionTooLarge);
+    assert_eq!(fault(&("-".repeat(4000) + "1")).1, FailureCode::ExpressionTooLarge);
     let sum = |terms: usize| vec!["1"; terms].join("+");
     assert_eq!(value(&sum(OPS_MAX / 2)), 512.0);
-    assert_eq!(fault(&sum(OPS_MAX / 2 + 1)).1, "expression-too-large");
+    assert_eq!(fault(&sum(OPS_MAX / 2 + 1)).1, FailureCode::ExpressionTooLarge);
     let padded = |bytes: usize| " ".repeat(bytes - 1) + "1";
     assert_eq!(value(&padded(TEXT_BYTES_MAX)), 1.0);
-    assert_eq!(fault(&padded(TEXT_BYTES_MAX + 1)).1, "expression-too-large");
+    assert_eq!(fault(&padded(TEXT_BYTES_MAX + 1)).1, FailureCode::ExpressionTooLarge);
     // Right-nested operands need a deep stack.
     let chain = "1+(1*(".repeat(15) + "1" + &"))".repeat(15);
     assert_eq!(value(&chain), 16.0);

@@ -4,8 +4,8 @@ use super::{adapter, evaluated, run};
 
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Bare, Stop};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::{self as kernel, ShardRun};
@@ -157,7 +157,7 @@ fn canonical_parameters_have_their_defaults_and_order() {
 }
 
 /// Sets a field, asserts the first fault's pointer and code, and returns its message and fix.
-fn fault(model: &str, at: &str, value: Value, expected: &str, code: &str) -> String {
+fn fault(model: &str, at: &str, value: Value, expected: &str, code: FailureCode) -> String {
     let mut spec = good(model);
     let (parent, name) = at.rsplit_once('/').expect("a pointer");
     spec.pointer_mut(parent).and_then(Value::as_object_mut).expect("an object").insert(name.into(), value);
@@ -171,16 +171,16 @@ fn fault(model: &str, at: &str, value: Value, expected: &str, code: &str) -> Str
 fn faults_have_a_location_and_a_fix() {
     let at = "/params/expression";
     for model in ["expr", "integral"] {
-        let message = fault(model, at, json!("1 + sine(2)"), at, "unknown-name");
+        let message = fault(model, at, json!("1 + sine(2)"), at, FailureCode::UnknownName);
         assert_eq!(message, "at character 5: unknown function `sine`; did you mean `sin`?");
     }
-    assert!(fault("expr", at, json!("x0"), at, "unknown-name").contains("u0, u1"));
-    assert!(fault("integral", at, json!("x2"), at, "unknown-name").contains("the last variable is x1"));
+    assert!(fault("expr", at, json!("x0"), at, FailureCode::UnknownName).contains("u0, u1"));
+    assert!(fault("integral", at, json!("x2"), at, FailureCode::UnknownName).contains("the last variable is x1"));
     let constants = json!({"vol": 1, "spots": 1});
-    assert!(fault("expr", "/params/constants", constants, at, "unknown-name").contains("`spots`"));
+    assert!(fault("expr", "/params/constants", constants, at, FailureCode::UnknownName).contains("`spots`"));
     let apart = json!([[1, -0.9, -0.9], [-0.9, 1, -0.9], [-0.9, -0.9, 1]]);
     let at = "/params/covariance";
-    assert!(fault("portfolio_var", at, apart, at, "not-positive-semidefinite").contains("asset index 2"));
+    assert!(fault("portfolio_var", at, apart, at, FailureCode::NotPositiveSemidefinite).contains("asset index 2"));
     let blobs = MemoryBlobs::default();
     let mut late = vec![1.0; 70_000];
     late[69_999] = -f64::NAN;
@@ -248,7 +248,7 @@ fn large_covariance_is_stored_as_a_triangle() {
     let again = adapter().check_spec(&serde_json::from_slice(&checked.spec).expect("JSON"), None).expect("valid spec");
     assert_eq!(again, checked);
     let faults = of(128).expect_err("128 assets do not fit");
-    assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/params/covariance", "too-large-inline"));
+    assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/params/covariance", FailureCode::TooLargeInline));
 }
 
 /// Returns the quantiles of `middle + spread·z0` over 20,000 samples, and their error bounds.
@@ -303,9 +303,12 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let known = adapter().metadata(&spec, &[&plan.body]);
     assert_eq!((&known["model"], &known["column_values"]), (&json!("bootstrap"), &json!(1000)));
     assert!(known["shard_cells"].as_u64() > Some(0) && known["samples"].is_u64(), "{known:?}");
-    assert_eq!(adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect_err("no blob").code, "blob-missing");
+    assert_eq!(
+        adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect_err("no blob").code,
+        FailureCode::BlobMissing
+    );
     let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare);
-    assert!(matches!(result, Err(Stop::Failed { code: "blob-missing", .. })), "{result:?}");
+    assert!(matches!(result, Err(Stop::Failed { code: FailureCode::BlobMissing, .. })), "{result:?}");
 }
 
 #[test]

@@ -12,8 +12,7 @@ pub use discovery::{Python, PythonError};
 
 use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
-use forge_adapters::command::software::ENVIRONMENT_FAILED;
-use forge_event::ProjectId;
+use forge_event::{FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,7 +44,8 @@ impl Interpreter {
             std::env::split_paths(search_path).map(|folder| folder.join(format!("python{version}"))).find(exists);
         let detail =
             format!("the job's software has no `python{version}` on its PATH; it needs the client's version of Python");
-        let program = program.ok_or_else(|| Stop::failed(ENVIRONMENT_FAILED, detail))?.to_string_lossy().into_owned();
+        let program =
+            program.ok_or_else(|| Stop::failed(FailureCode::EnvironmentFailed, detail))?.to_string_lossy().into_owned();
         Ok(Interpreter { program, readable: Vec::new(), _environment: Some(software) })
     }
 }
@@ -77,14 +77,15 @@ impl Interpreters {
     ) -> Result<Arc<Interpreter>, Stop> {
         let Some(python) = self.pythons.iter().find(|python| python.version == version) else {
             let detail = format!("this agent does not have Python {version}");
-            return Err(Stop::failed("python-not-found", detail));
+            return Err(Stop::failed(FailureCode::PythonNotFound, detail));
         };
         let Some(packages) = packages else {
             let program = python.executable.clone();
             let readable = python.readable.clone();
             return Ok(Arc::new(Interpreter { program, readable, _environment: None }));
         };
-        let uv = self.uv.as_ref().ok_or_else(|| Stop::failed("uv-not-found", "this agent does not have uv"))?;
+        let uv =
+            self.uv.as_ref().ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
         let key = (project, Recipe::Wheels(version.into(), packages.clone()));
         let installed = self

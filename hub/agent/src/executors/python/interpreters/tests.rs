@@ -126,7 +126,7 @@ fn failed_build_quotes_uv_and_is_not_repeated_at_once() {
         let failure = agent.get("missing").expect_err("uv fails");
         let is_quoted = |detail: &str| detail.ends_with("missing was not found");
         assert!(
-            matches!(&failure, Stop::Failed { code: ENVIRONMENT_FAILED, detail } if is_quoted(detail)),
+            matches!(&failure, Stop::Failed { code: FailureCode::EnvironmentFailed, detail } if is_quoted(detail)),
             "{failure:?}"
         );
     }
