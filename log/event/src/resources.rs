@@ -25,6 +25,8 @@ pub struct Resources {
 
 impl Resources {
     pub const NONE: Resources = Resources { cores: 0, memory_bytes: 0, gpus: 0, scratch_bytes: 0 };
+    pub const MAX: Resources =
+        Resources { cores: u32::MAX, memory_bytes: u64::MAX, gpus: u32::MAX, scratch_bytes: u64::MAX };
 
     /// Returns one core with this much memory.
     pub const fn one_core(memory_bytes: u64) -> Resources {
@@ -32,6 +34,7 @@ impl Resources {
     }
 
     /// Returns whether these resources are enough for `needed`.
+    #[inline]
     pub fn covers(self, needed: Resources) -> bool {
         self.at_least(needed) == self
     }
@@ -43,8 +46,20 @@ impl Resources {
     }
 
     /// Returns the larger amount of each resource.
+    #[inline]
     pub fn at_least(self, other: Resources) -> Resources {
         self.combine(other, u64::max)
+    }
+
+    /// Returns the smaller amount of each resource.
+    #[inline]
+    pub fn at_most(self, other: Resources) -> Resources {
+        self.combine(other, u64::min)
+    }
+
+    /// Divides each resource into `count` equal parts, rounding down. Returns nothing if `count` is 0.
+    pub fn divided_by(self, count: u64) -> Resources {
+        self.combine(self, |amount, _| amount.checked_div(count).unwrap_or(0))
     }
 
     /// Adds `other`, saturating on overflow.
@@ -62,10 +77,12 @@ impl Resources {
         self.combine(self, |amount, _| amount.saturating_mul(count))
     }
 
+    #[inline]
     fn amounts(self) -> [u64; 4] {
         [self.cores.into(), self.memory_bytes, self.gpus.into(), self.scratch_bytes]
     }
 
+    #[inline]
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
         let left = self.amounts();
         let right = other.amounts();

@@ -9,6 +9,7 @@ use crate::digest::digest_of;
 use crate::random::Random;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::RangeInclusive;
 use core::sync::atomic::{AtomicU64, Ordering};
 use forge_event::Digest;
 use postcard::ser_flavors::Flavor;
@@ -30,16 +31,45 @@ struct Items<K, V> {
     values: Vec<V>,
 }
 
+/// A bound on the values of a chunk, which lets a [search](CowMap::search) skip all of them at once.
+pub(crate) trait Bound<V>: Copy {
+    fn of(value: &V) -> Self;
+
+    /// Returns a bound on the values of both bounds.
+    fn merge(self, other: Self) -> Self;
+
+    /// Returns a bound on all of `values`, or `None` if there is none.
+    fn of_all(values: &[V]) -> Option<Self> {
+        values.iter().map(Self::of).reduce(Self::merge)
+    }
+}
+
+/// Most maps are never searched by value.
+impl<V> Bound<V> for () {
+    fn of(_: &V) {}
+
+    fn merge(self, (): ()) {}
+
+    fn of_all(_: &[V]) -> Option<()> {
+        None
+    }
+}
+
 #[derive(Clone, Debug)]
-struct Chunk<K, V> {
+struct Chunk<K, V, S> {
+    /// `None` if a value may have been changed in place.
+    bound: Option<S>,
     items: Arc<Items<K, V>>,
     /// Cached digests of the groups that start in this chunk; `None` after a write.
     groups: Option<Arc<[Digest]>>,
 }
 
-impl<K, V> Chunk<K, V> {
-    fn new(keys: Vec<K>, values: Vec<V>) -> Self {
-        Chunk { items: Arc::new(Items { keys, values }), groups: None }
+impl<K, V, S> Chunk<K, V, S> {
+    fn new(keys: Vec<K>, values: Vec<V>) -> Self
+    where
+        S: Bound<V>,
+    {
+        Chunk { bound: S::of_all(&values), items: Arc::new(Items { keys, values }), groups: None }
     }
 
     fn len(&self) -> usize {
@@ -53,10 +83,10 @@ impl<K, V> Chunk<K, V> {
 
 /// An ordered map. Invariant: the chunks are ascending and none is empty.
 #[derive(Clone, Debug)]
-pub(crate) struct CowMap<K, V> {
+pub(crate) struct CowMap<K, V, S = ()> {
     /// The first key of each chunk.
     firsts: Arc<Vec<K>>,
-    chunks: Arc<Vec<Chunk<K, V>>>,
+    chunks: Arc<Vec<Chunk<K, V, S>>>,
     len: u64,
     last_found: Hint,
 }
@@ -83,13 +113,13 @@ impl Clone for Hint {
     }
 }
 
-impl<K, V> Default for CowMap<K, V> {
+impl<K, V, S> Default for CowMap<K, V, S> {
     fn default() -> Self {
         CowMap { firsts: Arc::default(), chunks: Arc::default(), len: 0, last_found: Hint::default() }
     }
 }
 
-impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
+impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -125,7 +155,14 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     fn items_mut(&mut self, chunk: usize) -> &mut Items<K, V> {
         let chunk = &mut Arc::make_mut(&mut self.chunks)[chunk];
         chunk.groups = None;
+        chunk.bound = None;
         Arc::make_mut(&mut chunk.items)
+    }
+
+    fn update_bound(&mut self, chunk: usize) {
+        if let Some(bound) = S::of_all(&self.chunks[chunk].items.values) {
+            Arc::make_mut(&mut self.chunks)[chunk].bound = Some(bound);
+        }
     }
 
     pub fn get(&self, key: &K) -> Option<&V> {
@@ -172,6 +209,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
                 let items = self.items_mut(at);
                 let keys = items.keys.split_off(half);
                 let values = items.values.split_off(half);
+                self.update_bound(at);
                 self.insert_chunk(at + 1, keys, values);
                 match item > half {
                     true => self.insert_item(at + 1, item - half, key, value),
@@ -196,6 +234,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         let items = self.items_mut(at);
         items.keys.insert(item, key);
         items.values.insert(item, value);
+        self.update_bound(at);
     }
 
     /// Removes a key, and returns its value.
@@ -218,10 +257,11 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
             items.keys.extend_from_slice(&next.items.keys);
             items.values.extend_from_slice(&next.items.values);
         }
+        self.update_bound(at);
         Some(value)
     }
 
-    fn remove_chunk(&mut self, at: usize) -> Chunk<K, V> {
+    fn remove_chunk(&mut self, at: usize) -> Chunk<K, V, S> {
         Arc::make_mut(&mut self.firsts).remove(at);
         let chunks = Arc::make_mut(&mut self.chunks);
         let removed = chunks.remove(at);
@@ -298,7 +338,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 
     /// Returns the items from `key` onwards, in ascending order.
-    pub fn range_from<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
+    pub fn range_from<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, S> {
         let at = self.chunk_of(key);
         let skip = self.chunks.get(at).map_or(0, |c| c.items.keys.partition_point(|k| k < key));
         let (head, tail) = self.chunks[at..].split_at(usize::from(!self.chunks.is_empty()));
@@ -306,8 +346,43 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         head.chain(tail.iter().flat_map(Chunk::pairs))
     }
 
+    /// Returns the items in `range` that `may_match`, in ascending order.
+    ///
+    /// `may_match` gets the bounds of whole chunks as well as those of single values. If it accepts a value, it must
+    /// accept every bound on that value, or the outcome would depend on the boundaries of the chunks.
+    pub fn search(
+        &self,
+        range: RangeInclusive<K>,
+        may_match: impl Fn(&S) -> bool + Copy,
+    ) -> impl Iterator<Item = (&K, &V)> {
+        let (first, last) = range.into_inner();
+        let chunks = self.chunks.get(self.chunk_of(&first)..=self.chunk_of(&last)).unwrap_or_default();
+        let promising = chunks.iter().filter(move |chunk| chunk.bound.as_ref().is_none_or(may_match));
+        let items = promising.flat_map(move |chunk| {
+            let Items { keys, values } = &*chunk.items;
+            let end = keys.partition_point(|key| *key <= last);
+            let start = keys[..end].partition_point(|key| *key < first);
+            keys[start..end].iter().zip(&values[start..end])
+        });
+        items.filter(move |(_, value)| may_match(&S::of(value)))
+    }
+
+    /// Returns a bounded part of the items whose keys are at most `last`, in ascending order, and whether it leaves any
+    /// out. It has the first `count` items, and up to as many from a random one on, so every item gets its turn.
+    pub fn sample(&self, last: &K, count: usize, mut random: Random) -> (Vec<(K, V)>, bool) {
+        let (whole, rest) = self.chunks.split_at(self.chunk_of(last));
+        let in_last_chunk = rest.first().map_or(0, |chunk| chunk.items.keys.partition_point(|key| key <= last));
+        let total = whole.iter().map(Chunk::len).sum::<usize>() + in_last_chunk;
+        let is_partial = total > 2 * count;
+        // The windows do not overlap, so that each item has the same chance.
+        let window = if is_partial { 1 + random.below(((total - 1) / count) as u32) as usize } else { 1 };
+        let items = || self.iter().take(total);
+        let sample = items().take(count).chain(items().skip(window * count).take(count));
+        (sample.map(|(key, value)| (key.clone(), value.clone())).collect(), is_partial)
+    }
+
     /// Returns the items before `key`, in descending order.
-    pub fn before<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
+    pub fn before<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, S> {
         let (lower, upper) = self.chunks.split_at(self.chunk_of(key));
         let end = upper.first().map_or(0, |c| c.items.keys.partition_point(|k| k < key));
         let head = upper.first().into_iter();
@@ -316,7 +391,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 }
 
-impl<A: Ord + Copy, B: Ord + Clone + Default, V: Clone> CowMap<(A, B), V> {
+impl<A: Ord + Copy, B: Ord + Clone + Default, V: Clone, S: Bound<V>> CowMap<(A, B), V, S> {
     /// Returns the items whose key starts with `prefix`, in ascending order. `B::default()` must be the least `B`.
     pub fn of(&self, prefix: A) -> impl Iterator<Item = (&B, &V)> {
         let items = self.range_from(&(prefix, B::default())).take_while(move |((a, _), _)| *a == prefix);
@@ -330,7 +405,7 @@ impl<A: Ord + Copy, B: Ord + Clone + Default, V: Clone> CowMap<(A, B), V> {
     }
 }
 
-impl<K: Ord + Clone + Serialize, V: Clone + Serialize> CowMap<K, V> {
+impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V, S> {
     /// Returns a digest of the contents, rehashing only the neighbourhood of what changed since the last call.
     ///
     /// The items are split into groups by content-defined chunking: a group starts at the first key, and at every key
@@ -356,7 +431,7 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize> CowMap<K, V> {
 }
 
 /// Hashes the groups that start in the first of `chunks`.
-fn hash_groups<K: Serialize, V: Serialize>(chunks: &[Chunk<K, V>], is_first: bool) -> Arc<[Digest]> {
+fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_first: bool) -> Arc<[Digest]> {
     let own = chunks[0].pairs().skip_while(|(key, _)| !is_first && !starts_group(key));
     let mut items: Vec<(&K, &V)> = own.collect();
     if !items.is_empty() {
@@ -385,15 +460,17 @@ fn starts_group(key: &impl Serialize) -> bool {
 }
 
 /// A sequence of key-value pairs in ascending order.
-impl<K: Serialize, V: Serialize> Serialize for CowMap<K, V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+impl<K: Serialize, V: Serialize, S> Serialize for CowMap<K, V, S> {
+    fn serialize<W: Serializer>(&self, serializer: W) -> Result<W::Ok, W::Error> {
         let mut sequence = serializer.serialize_seq(Some(self.len as usize))?;
         self.chunks.iter().flat_map(Chunk::pairs).try_for_each(|pair| sequence.serialize_element(&pair))?;
         sequence.end()
     }
 }
 
-impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deserialize<'de> for CowMap<K, V> {
+impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>, S: Bound<V>> Deserialize<'de>
+    for CowMap<K, V, S>
+{
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut map = CowMap::default();
         for (key, value) in Vec::<(K, V)>::deserialize(deserializer)? {
@@ -404,78 +481,4 @@ impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deseri
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use alloc::collections::{BTreeMap, BTreeSet};
-
-    fn reloaded(map: &CowMap<u32, u32>) -> CowMap<u32, u32> {
-        postcard::from_bytes(&postcard::to_allocvec(map).expect("encodes")).expect("decodes")
-    }
-
-    #[test]
-    fn matches_a_btree_map() {
-        let mut map = CowMap::default();
-        let mut model = BTreeMap::new();
-        let mut random = Random(7);
-        for step in 0..20_000 {
-            let key = random.below(700);
-            match random.below(5) {
-                0..3 => assert_eq!(map.insert(key, step), model.insert(key, step)),
-                _ => assert_eq!(map.remove(&key), model.remove(&key)),
-            }
-            assert_eq!((map.len(), map.get(&key)), (model.len() as u64, model.get(&key)));
-            if step % 97 == 0 {
-                assert!(map.iter().eq(model.iter()));
-                assert!(map.range_from(&key).eq(model.range(key..)));
-                assert!(map.before(&key).eq(model.range(..key).rev()));
-                assert_eq!(map.floor(&key), model.range(..=key).next_back());
-                assert_eq!((map.first_key(), map.last()), (model.keys().next(), model.last_key_value()));
-            }
-        }
-    }
-
-    #[test]
-    fn root_depends_on_the_contents_alone() {
-        // With only a few keys that start a group, groups span many chunks.
-        let sparse: Vec<u32> = (0..900).filter(|key| !starts_group(key) || key % 7 == 0).collect();
-        for keys in [(0..900).collect(), sparse] {
-            let mut map = CowMap::default();
-            let mut random = Random(3);
-            let mut roots = BTreeSet::new();
-            for step in 0..600 {
-                let first = random.below(keys.len() as u32) as usize;
-                let count = if step % 5 == 0 { 150 } else { 1 };
-                let inserts = random.below(2) == 0;
-                let before = map.len();
-                for key in keys[first.saturating_sub(100)..].iter().take(count) {
-                    _ = if inserts { map.insert(*key, step) } else { map.remove(key) };
-                }
-                assert_eq!(map.root(), reloaded(&map).root(), "at step {step}");
-                assert!(roots.insert(map.root()) || !inserts, "new values change the root of {before} items");
-            }
-        }
-    }
-
-    #[test]
-    fn clone_does_not_see_later_writes() {
-        let mut map = CowMap::default();
-        (0..1000).for_each(|n| _ = map.insert(n, n));
-        let mut before = map.clone();
-        (0..1000).for_each(|n| _ = map.insert(n, n + 1));
-        assert!(before.iter().all(|(key, value)| key == value));
-        assert_ne!(map.root(), before.root());
-    }
-
-    #[test]
-    fn random_start_is_uniform() {
-        let mut map: CowMap<u64, ()> = CowMap::default();
-        (0..1000).for_each(|n| map.set_member(n, true));
-        // Leaves chunks of very different lengths.
-        map.retain(|n, ()| n % 64 <= 2 || n % 128 >= 64);
-        let mut counts: BTreeMap<u64, u64> = map.keys().map(|n| (*n, 0)).collect();
-        for seed in 0..200 * map.len() {
-            *counts.entry(*map.keys_from_random(Random(seed)).next().expect("not empty")).or_default() += 1;
-        }
-        assert!(counts.values().all(|count| (130..280).contains(count)), "{counts:?}");
-    }
-}
+mod tests;

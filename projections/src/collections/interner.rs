@@ -32,6 +32,11 @@ impl<T: PartialEq> Interner<T> {
         self.0[number as usize].1 -= 1;
     }
 
+    /// Returns the numbers of the values that are in use.
+    pub fn referenced(&self) -> impl Iterator<Item = u32> {
+        (0..).zip(&self.0).filter(|(_, (_, references))| *references > 0).map(|(number, _)| number)
+    }
+
     pub fn any_referenced(&self) -> bool {
         self.0.iter().any(|(_, references)| *references > 0)
     }

@@ -4,6 +4,6 @@ mod cow_map;
 mod interner;
 mod shard_set;
 
-pub(crate) use cow_map::CowMap;
+pub(crate) use cow_map::{Bound, CowMap};
 pub(crate) use interner::Interner;
 pub(crate) use shard_set::ShardSet;
