@@ -86,10 +86,10 @@ impl FinishedJob {
         let submitted = &self.job.submitted;
         let malformed =
             || Fault::new(FailureCode::JobUnreadable, format!("this build cannot read the result of {}", self.id));
-        if self.job.state != JobState::Succeeded && self.job.succeeded_task_count == 0 {
+        if self.job.state != JobState::Succeeded && self.job.task_counts().succeeded == 0 {
             return Ok(());
         }
-        if self.job.tasks.is_some() {
+        if self.job.has_tasks() {
             let tasks = bodies::tasks_of(&self.job);
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
         }
@@ -160,7 +160,7 @@ impl FinishedJob {
     }
 
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
-        match row_count == self.job.succeeded_task_count {
+        match row_count == self.job.task_counts().succeeded {
             true => Ok(()),
             false => Err(Fault::new(
                 FailureCode::JobUnreadable,

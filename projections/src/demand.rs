@@ -88,6 +88,26 @@ impl Demand {
         if are_short && self.required.gpu.is_none() { Sharing::Prefetched } else { Sharing::Reserved }
     }
 
+    /// Returns the demand without its cores, memory and scratch space. Work of one *shape* differs only in size.
+    pub fn shape(&self) -> Demand {
+        let mut shape = self.clone();
+        shape.required.cpus = 0;
+        shape.required.mem_bytes_min = 0;
+        shape.required.scratch_bytes_min = 0;
+        shape
+    }
+
+    /// Returns whether two demands have the same [shape](Demand::shape), without allocating.
+    pub fn has_shape_of(&self, other: &Demand) -> bool {
+        fn key(demand: &Demand) -> impl PartialEq {
+            let Demand { kind, required, sharing, excluded, consent } = demand;
+            let Requirements { cpu_class, gpu, regions, software, cpus: _, mem_bytes_min: _, scratch_bytes_min: _ } =
+                required;
+            (kind, sharing, excluded, consent, cpu_class, gpu, regions, software)
+        }
+        key(self) == key(other)
+    }
+
     /// Returns what a shard uses while it runs.
     pub fn resources(&self) -> Resources {
         self.required.resources()
@@ -100,7 +120,7 @@ impl From<Requirements> for Demand {
     }
 }
 
-/// Rounds up to three significant bits, so that similar jobs have equal demands and share one queue.
+/// Rounds up to three significant bits, so that similar jobs have equal demands.
 fn round_up(bytes: u64) -> u64 {
     let step = 1 << bytes.checked_ilog2().unwrap_or(0).saturating_sub(2);
     bytes.checked_next_multiple_of(step).unwrap_or(u64::MAX)

@@ -167,17 +167,13 @@ impl Inner {
             match event {
                 Event::StagePlanned(e) if e.stage > 0 => trace.count_workload("later stage planned"),
                 Event::JobSucceeded(e)
-                    if before.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1 && job.tasks.is_none()) =>
+                    if before.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1 && !job.has_tasks()) =>
                 {
                     trace.count_workload("multi-stage job succeeded");
                 }
                 Event::ShardAssigned(e) if e.batch_size > 1 => trace.count_workload("calls batched"),
                 Event::ShardAssigned(e)
-                    if before
-                        .scheduler
-                        .work(e.job)
-                        .and_then(|work| work.retry(e.shards.0[0].first))
-                        .is_some_and(|retry| retry.attempt == e.attempt) =>
+                    if before.scheduler.history(e.job, e.shards.0[0].first).last_attempt == e.attempt =>
                 {
                     trace.count_workload("attempt restored")
                 }

@@ -170,7 +170,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             vec![retry("free disk space on the agents, or add one that has more, then retry")]
         }
         Failure::Attempts { last: Some(last), .. } if !of_code(last.code).is_empty() => of_code(last.code),
-        Failure::Attempts { .. } | Failure::TooManyRecalls | Failure::TooManyRetries { .. } => vec![
+        Failure::Attempts { .. } | Failure::TooManyRecalls => vec![
             row!("see why the attempts failed", "forge job logs {id}"),
             retry("check that the agents are healthy, then retry"),
         ],

@@ -27,7 +27,7 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
         progress: progress(id, job, world, adapters, running),
         tasks: task_progress(job),
-        open: job.accepts_tasks,
+        open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
         plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
@@ -67,11 +67,11 @@ pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
 
 /// Counts a job's tasks. Returns `None` if its kind has none.
 pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
-    job.tasks?;
+    job.tasks()?;
     let total = job.shard_count;
-    let succeeded = job.succeeded_task_count;
-    let failed = job.failed_task_count;
-    let unfinished = total - succeeded - failed - job.cancelled_task_count;
+    let succeeded = job.task_counts().succeeded;
+    let failed = job.task_counts().failed;
+    let unfinished = total - succeeded - failed - job.task_counts().cancelled;
     let queued = job.queued_count();
     let running = if job.ended.is_some() { 0 } else { unfinished - queued };
     let cancelled = total - succeeded - failed - queued - running;
@@ -84,7 +84,7 @@ pub fn remedies(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugg
     let failed = FailedJob {
         submitted: &job.submitted,
         has_added_tasks: job.stages.iter().any(|stage| stage.added_spec.is_some()),
-        has_succeeded_tasks: job.succeeded_task_count > 0,
+        has_succeeded_tasks: job.task_counts().succeeded > 0,
         memory_bytes_of: &|shard| job.demand(shard).resources().memory_bytes,
     };
     remedy::of_job(id, failure, &failed, adapters)
@@ -92,14 +92,14 @@ pub fn remedies(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugg
 
 fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
     let verified =
-        job.accepted_count.min(job.shard_count).saturating_sub(job.failed_task_count + job.cancelled_task_count);
+        job.accepted_count.min(job.shard_count).saturating_sub(job.task_counts().failed + job.task_counts().cancelled);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
         planned: job.shard_count,
         queued: job.queued_count(),
         running: job.running_count(),
         verified,
-        failed: u64::from(failed).max(job.failed_task_count),
+        failed: u64::from(failed).max(job.task_counts().failed),
         failed_attempts: job.failed_attempt_count,
         percent: percent(id, job, world, adapters, running),
         remaining_ms: remaining_ms(job, running),
@@ -118,10 +118,10 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
 }
 
 fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
-    if job.state == JobState::Succeeded || (job.state.is_final() && job.tasks.is_some() && job.is_complete()) {
+    if job.state == JobState::Succeeded || (job.state.is_final() && job.has_tasks() && job.is_complete()) {
         return 100;
     }
-    if job.tasks.is_some() {
+    if job.has_tasks() {
         return (job.folded_count * 100 / job.shard_count.max(1)).min(99);
     }
     let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
@@ -181,7 +181,7 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if world.jobs.is_unfunded(id) {
         return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
     }
-    if job.accepts_tasks && job.hold.is_some() && job.folded_count == job.shard_count {
+    if job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count {
         return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));
     }
     if job.state != JobState::Queued {

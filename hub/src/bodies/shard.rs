@@ -21,7 +21,7 @@ pub fn shard(
     let in_stage = |s: &forge_projections::jobs::Stage| s.shards.first <= id.shard && id.shard <= s.shards.last;
     let stage = job.stages.iter().position(in_stage)?;
     let work = world.scheduler.work(id.job);
-    let retry = work.and_then(|w| w.retry(id.shard));
+    let retry = work.and_then(|w| w.wait(id.shard));
     let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
     let accepted = own().find(|a| a.outcome == Some(AttemptOutcome::Accepted));
     let done = match work {
@@ -29,24 +29,24 @@ pub fn shard(
         // Tasks keep their results even if their job fails or is cancelled.
         None => {
             let is_reused = job.reused.tasks.contains(id.shard);
-            job.tasks.is_some() && (job.is_complete() || accepted.is_some() || is_reused)
+            job.has_tasks() && (job.is_complete() || accepted.is_some() || is_reused)
         }
     };
     let live = own().find(|a| a.outcome.is_none());
     let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
     let state = match () {
         () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
-        () if done && job.tasks.is_some() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
+        () if done && job.has_tasks() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
         () if done && is_verifying => ShardState::Verifying,
         () if done || job.state == JobState::Succeeded => ShardState::Verified,
         () if job.state.is_final() => ShardState::Closed,
         // An accepted result counts only once the agent has signed it.
         () if live.is_some() || accepted.is_some() => ShardState::Running,
-        () if retry.is_some_and(|r| r.pending && r.ready_at > world.at) => ShardState::Backoff,
+        () if retry.is_some_and(|r| r.ready_at > world.at) => ShardState::Backoff,
         () => ShardState::Queued,
     };
     let agent = accepted.or(live).map(|a| a.agent.clone());
-    let named = agent.as_ref().filter(|_| sees_spot_checks || job.tasks.is_some() || job.ended.is_some());
+    let named = agent.as_ref().filter(|_| sees_spot_checks || job.has_tasks() || job.ended.is_some());
     let host = named.and_then(|id| Some(world.agents.get(id.parse().ok()?)?.capabilities.host.clone()));
     let failed_attempts = attempts.iter().filter(|a| a.outcome.is_some_and(AttemptOutcome::is_failure)).count() as u16;
     Some(Shard {

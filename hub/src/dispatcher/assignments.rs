@@ -290,7 +290,7 @@ impl Job {
                 stage: stage.clone(),
                 spec: stage.spec(&job.submitted).into(),
                 adapter,
-                has_tasks: job.tasks.is_some(),
+                has_tasks: job.has_tasks(),
             })
         })
     }

@@ -79,7 +79,7 @@ pub(super) async fn join<C: Connection>(
         .chain(hello.unacknowledged.iter().map(|(lease, _)| *lease))
         .filter(|_| is_same_incarnation);
     let held = hub.read(|world| {
-        held.filter(|lease| world.jobs.open(lease.job).is_some_and(|job| job.tasks.is_some()))
+        held.filter(|lease| world.jobs.open(lease.job).is_some_and(|job| job.has_tasks()))
             .take(LISTED_ATTEMPTS_MAX)
             .collect()
     });

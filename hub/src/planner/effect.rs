@@ -73,7 +73,7 @@ pub(super) fn with_adapter<R>(
         let state = w.jobs.get(job)?;
         let stages = state
             .valid_stages()
-            .filter(|_| state.tasks.is_none())
+            .filter(|_| !state.has_tasks())
             .map(|(number, stage)| (stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
         Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
     });

@@ -178,6 +178,7 @@ events! {
     AttemptSalvaged Fact "attempt.salvaged" (job),
     ResultsDoubted Decision "results.doubted" (job),
     TasksReused Fact "tasks.reused" boxed (job),
+    SearchesLimited Fact(ClusterAdmin) "searches.limited",
 }
 
 impl Event {

@@ -37,8 +37,7 @@ pub enum Failure {
     ShardCrashed(ShardIndex),
     /// Recalls have used up the attempt numbers.
     TooManyRecalls,
-    /// Too many shards are waiting for another attempt.
-    TooManyRetries { count: u64, limit: u64 },
+
     /// Some tasks failed. If any are `unfinished`, `max_failures` stopped the job.
     Tasks { failed: u64, unfinished: u64, total: u64 },
     /// The first `tried` tasks were abandoned before any task had a result.
@@ -130,7 +129,6 @@ impl Failure {
             Failure::Attempts { .. } | Failure::TooManyRecalls => FailureCode::AttemptsExhausted,
             Failure::Unconfirmed => FailureCode::Unconfirmed,
             Failure::ShardCrashed(_) => FailureCode::ShardCrashed,
-            Failure::TooManyRetries { .. } => FailureCode::TooManyExceptions,
             Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => FailureCode::TasksFailed,
         }
     }

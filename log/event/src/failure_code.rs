@@ -96,7 +96,6 @@ failure_codes! {
         QuotaExceeded = "quota-exceeded": "A credit limit does not cover the work",
         ShardCrashed = "shard-crashed": "A shard crashed an agent, and did so again when it ran alone",
         TasksFailed = "tasks-failed": "Some of the job's tasks failed",
-        TooManyExceptions = "too-many-exceptions": "Too many shards are waiting for another attempt",
         Unconfirmed = "unconfirmed": "Other agents could not reproduce a result",
         Unschedulable = "unschedulable": "No known agent has the resources that a task needs",
         WrongOutput = "wrong-output": "The output failed its final check",

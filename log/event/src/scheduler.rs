@@ -2,6 +2,7 @@
 
 use crate::FailureCode;
 use crate::digest::Digest;
+use crate::endings::RequeueReason;
 use crate::id::*;
 use crate::named;
 use crate::results::Checks;
@@ -42,6 +43,15 @@ pub struct ShardAssigned {
     pub batch_size: u32,
 }
 
+/// Every bounded search of the scheduler looks at no more than `limit` items from now on.
+///
+/// No limit may starve any work. Simulations record this event to establish that on a small cluster; the API has no route
+/// for it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct SearchesLimited {
+    pub limit: u16,
+}
+
 /// An agent is still working on leases that are past half of their term, so they get a new one.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeasesRenewed {
@@ -74,6 +84,8 @@ named! {
         Unfunded = "unfunded",
         /// The task had not started, and an idle agent can start it sooner.
         Moved = "moved",
+        /// The agent reported a preemption, but the task has had as many as it may.
+        PreemptedTooOften = "preempted-too-often",
     }
 }
 
@@ -112,59 +124,6 @@ pub struct ShardReportedFailed {
     pub attempt: AttemptNumber,
     pub shards: Runs,
     pub code: FailureCode,
-}
-
-named! {
-    pub enum RequeueReason {
-        Expired = "expired",
-        Revoked = "revoked",
-        Failed = "failed",
-        Rejected = "rejected",
-        Voided = "voided",
-        /// The agent reported [`FailureCode::AgentDiskFull`].
-        DiskFull = "disk-full",
-        /// The result was accepted and signed, but came from a discredited agent or was aggregated with its results.
-        Recalled = "recalled",
-        /// The agent's process crashed while the shard was running.
-        Crashed = "crashed",
-        /// The task's program failed, and its job allows another try. The result stays paid.
-        TaskFailed = "task-failed",
-        /// The task's program ran out of memory, and gets more. The result stays paid.
-        OutOfMemory = "out-of-memory",
-        /// The agent reported [`FailureCode::NotStartedInTime`].
-        HandedBack = "handed-back",
-        /// The task was stopped because its agent was shutting down.
-        Preempted = "preempted",
-        /// The task saved its state, from which the next attempt goes on.
-        Checkpointed = "checkpointed",
-        /// See [`RevokeReason::Cancelled`].
-        Cancelled = "cancelled",
-        /// See [`RevokeReason::Unfunded`].
-        Unfunded = "unfunded",
-        /// See [`RevokeReason::Moved`].
-        Moved = "moved",
-        /// A shard of a built-in kind needed more memory or scratch space than its estimate, and gets more.
-        Underestimated = "underestimated",
-    }
-}
-
-impl RequeueReason {
-    /// Whether the attempt produced an accepted result, which is not its task's last.
-    pub fn follows_result(self) -> bool {
-        use RequeueReason::*;
-        matches!(self, TaskFailed | OutOfMemory | Preempted | Checkpointed)
-    }
-
-    /// Whether the attempt was stopped on purpose, which says nothing about its task or its agent.
-    pub fn is_planned_stop(self) -> bool {
-        use RequeueReason::*;
-        matches!(self, Preempted | Checkpointed | Cancelled | Unfunded | Moved)
-    }
-
-    /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.
-    pub fn leaves_checkpoints(self) -> bool {
-        matches!(self, RequeueReason::Expired | RequeueReason::Revoked | RequeueReason::Crashed)
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

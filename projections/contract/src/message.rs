@@ -54,9 +54,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
         Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
         Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
-        Failure::TooManyRetries { count, limit } => {
-            format!("{count} shards are being retried, which exceeds the limit of {limit}")
-        }
+
         Failure::TaskTooLarge(task, needs) => {
             format!("task {task} needs {}, which no agent has", describe(*needs))
         }

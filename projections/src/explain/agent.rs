@@ -196,7 +196,7 @@ impl Explainer<'_> {
 
     /// Active, unpaused jobs that have pending shards.
     fn pending_jobs(&self) -> impl Iterator<Item = JobId> {
-        let is_pending = |work: &JobWork| !work.unassigned.is_empty() || work.pending_retries().next().is_some();
+        let is_pending = |work: &JobWork| work.next_shard().is_some();
         self.scheduler.all_work().filter(move |(_, work)| !work.is_paused && is_pending(work)).map(|(job, _)| job)
     }
 }

@@ -17,7 +17,7 @@ impl Explainer<'_> {
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
-        if job.metering.is_some() && job.ended.is_none() {
+        if job.has_tasks() && job.ended.is_none() {
             let planned = job.hold?.amount;
             let max = job.submitted.limits.max_credits();
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
@@ -32,7 +32,7 @@ impl Explainer<'_> {
         // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
         let is_final = job.ended.is_some() || job.is_single_stage();
         let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits() };
-        Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.metering.is_some() })
+        Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.has_tasks() })
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
@@ -212,7 +212,7 @@ impl Explainer<'_> {
             return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running{phases}"));
         }
         let left = job.shard_count - job.folded_count;
-        if job.accepts_tasks && left == 0 {
+        if job.accepts_tasks() && left == 0 {
             let mut why = Why::new(
                 Reason::AwaitingTasks,
                 job.updated,

@@ -88,7 +88,7 @@ pub struct Explanation {
 
 /// Returns what users call the job's units of work.
 fn unit_of(job: &Job) -> &'static str {
-    if job.tasks.is_some() { "task" } else { "shard" }
+    if job.has_tasks() { "task" } else { "shard" }
 }
 
 /// Formats the time remaining until `then`.

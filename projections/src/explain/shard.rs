@@ -8,8 +8,9 @@ use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::rules::Obstacle;
-use crate::scheduler::{Grant, JobWork, Retry};
+use crate::scheduler::{Grant, JobWork, Room};
 use crate::verification::SpotCheck;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use forge_event::*;
@@ -31,7 +32,7 @@ impl Explainer<'_> {
                 rates.keys().next().map(|rate| Credits(rate.of(1)))
             }
         };
-        let is_metered = job.metering.is_some();
+        let is_metered = job.has_tasks();
         let cost = charge.map(|price| Cost { charged: None, planned: price, max: Some(price), is_metered });
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
@@ -80,7 +81,7 @@ impl Explainer<'_> {
             None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
             Some(_) => format!(
                 "Attempt {} is {doing} {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
-                grant.attempt,
+                grant.number,
                 unit_of(&self.jobs[grant.job]),
                 time_left(self.at, self.cluster.time_of(grant.limit))
             ),
@@ -119,9 +120,7 @@ impl Explainer<'_> {
                     format!("The result is accepted; its agent must sign it within {left}, or the {unit} is requeued");
                 ("accepted", Why::new(Reason::AwaitingSignature, result.received, headline))
             }
-            None if self.jobs[id.job].tasks.is_some() => {
-                ("done", Why::new(Reason::Done, None, "The task has finished"))
-            }
+            None if self.jobs[id.job].has_tasks() => ("done", Why::new(Reason::Done, None, "The task has finished")),
             None => ("done", Why::new(Reason::Done, None, "The result is accepted, signed and aggregated")),
         }
     }
@@ -131,37 +130,30 @@ impl Explainer<'_> {
         if let Some(why) = self.why_paused(id.job, job) {
             return why;
         }
-        if job.is_starved {
+        if job.is_starved() {
             return self.why_unpaid(id.job, job);
         }
         if job.concurrency_room() == Some(0) {
             return Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`");
         }
-        let retry = work.retry(id.shard).filter(|r| r.pending);
-        let unassigned = work.unassigned.iter().find(|f| f.next <= id.shard && id.shard <= f.last);
-        let since = retry.map(|r| r.origin).or(unassigned.map(|f| f.origin));
+        let retry = work.wait(id.shard);
+        let since = retry.map(|wait| wait.origin).or(work.untouched_run_of(id.shard).map(|run| run.origin));
         let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
-        if let Some(retry) = retry.filter(|r| r.ready_at > self.at) {
-            let attempt = retry.attempt;
+        let demand = work.demand(job, id.shard);
+        // If no agent has room, nothing is logged when a wait ends, so the log's clock may stand still before that.
+        let has_room = retry.is_some() && self.funnel(&demand, &[], false).stop.is_none();
+        if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.at) {
+            let history = work.history(id.shard);
             let left = time_left(self.at, retry.ready_at);
-            let excused = match work.excused_count(id.shard) {
-                0 => String::new(),
-                n => format!(
-                    " ({n} attempts are not counted because their agents went offline or ran out of disk space)"
-                ),
+            let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
+            let headline = match history.attempt_number(history.last_attempt) {
+                0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
+                attempt => format!("Attempt {attempt} {outcome}; the next attempt can start in {left}{resumed}"),
             };
-            let excused = if job.tasks.is_some() { String::new() } else { excused };
-            let outcome = if job.tasks.is_some() { "did not succeed" } else { "produced no result" };
-            let headline =
-                format!("Attempt {attempt} {outcome}{excused}; the next attempt can start in {left}{resumed}");
             return Why::new(Reason::BackingOff, since, headline);
         }
-        let avoid: &[AgentId] = match retry {
-            Some(retry) if self.avoids(retry) => &retry.avoid,
-            _ => &[],
-        };
-        let demand = work.demand(job, id.shard);
+        let avoid = if has_room { self.avoided(work, id.shard) } else { &[] };
         let unit = unit_of(job);
         let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
@@ -181,7 +173,7 @@ impl Explainer<'_> {
                 None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}{available}")),
             },
             Some(Reason::AvoidingAgents) => {
-                let until = retry.map_or(self.at, |r| r.avoids_until());
+                let until = retry.map_or(self.at, |r| r.avoids_until);
                 let left = time_left(self.at, until);
                 (
                     Reason::AvoidingAgents,
@@ -192,11 +184,11 @@ impl Explainer<'_> {
                 (Reason::AllAgentsDraining, format!("{} draining", all_matching(funnel.draining)))
             }
             // A retried shard already counts towards the project's limit.
-            Some(_) | None if retry.is_none() && self.scheduler.fair_share().is_throttled(job.project()) => {
+            Some(_) | None if retry.is_none() && self.scheduler.queue().is_throttled(job.project()) => {
                 self.why_limited(job.project(), unit)
             }
-            Some(_) | None if retry.is_none() && work.is_backlogged => {
-                (Reason::NoFreeSlot, format!("The job's {} requeued tasks go first", work.retry_count()))
+            Some(_) | None if retry.is_none() && work.is_backlogged() => {
+                (Reason::NoFreeSlot, format!("The job's {} requeued {unit}s go first", work.requeued_count()))
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
             None if may_be_held_back(&demand) => {
@@ -218,7 +210,9 @@ impl Explainer<'_> {
         why.suggestions.extend(match code {
             Reason::NoAgents => Some(Remedy::InviteAgent),
             // The next higher priority doubles the job's share within its project.
-            Reason::BehindOtherJobs if work.priority < 9 => Some(Remedy::RaisePriority(id.job, work.priority + 1)),
+            Reason::BehindOtherJobs if job.submitted.priority < 9 => {
+                Some(Remedy::RaisePriority(id.job, job.submitted.priority + 1))
+            }
             Reason::ProjectLimit => quota
                 .map(|max| Remedy::RaiseShardQuota(self.0.tenants[project].name.clone(), max.max(1).saturating_mul(2))),
             _ => None,
@@ -235,22 +229,21 @@ impl Explainer<'_> {
         (Reason::ProjectLimit, headline)
     }
 
-    pub(super) fn avoids(&self, retry: &Retry) -> bool {
-        self.at < retry.avoids_until()
+    /// Returns the agents that a waiting shard is avoiding now.
+    pub(super) fn avoided<'w>(&self, work: &'w JobWork, shard: ShardIndex) -> &'w [AgentId] {
+        match work.wait(shard) {
+            Some(wait) if self.at < wait.avoids_until => &work.history(shard).setbacks.failed_by,
+            _ => &[],
+        }
     }
 
     /// Determines what is ahead of the job's next shard while all matching agents are busy.
-    pub(super) fn served_before(&self, id: JobId, job: &Job, work: &JobWork, is_retry: bool) -> Reason {
-        if is_retry {
-            Reason::NoFreeSlot
-        } else if self
-            .scheduler
-            .fair_share()
-            .next_project(work.shape)
-            .is_some_and(|(_, project)| project != job.project())
-        {
+    pub(super) fn served_before(&self, id: JobId, job: &Job) -> Reason {
+        let queue = self.scheduler.queue();
+        let first = queue.shapes_of(id).next().and_then(|shape| queue.first(shape, &Room::UNLIMITED, &|_, _| true));
+        if first.is_some_and(|first| first.project != job.project()) {
             Reason::BehindOtherProjects
-        } else if self.other_jobs(id, job, work).next().is_some() {
+        } else if self.other_jobs(id, job).next().is_some() {
             Reason::BehindOtherJobs
         } else {
             Reason::NoFreeSlot
@@ -260,16 +253,16 @@ impl Explainer<'_> {
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, is_retry: bool, matching: u64) -> (Reason, String) {
         let busy = format!("{} busy", all_matching(matching));
         let unit = unit_of(job);
-        let code = self.served_before(id.job, job, work, is_retry);
+        let code = self.served_before(id.job, job);
         let headline = match code {
-            _ if is_retry => format!("{busy}; requeued {unit}s are scheduled first"),
             Reason::BehindOtherProjects => format!("{busy}, and another project is ahead in the queue"),
             Reason::BehindOtherJobs => {
-                let others = self.other_jobs(id.job, job, work).count();
+                let others = BTreeSet::from_iter(self.other_jobs(id.job, job)).len();
                 let jobs = if others == 1 { "another job".into() } else { format!("{others} other jobs") };
                 format!("{busy}, and the job shares capacity with {jobs} of its project")
             }
-            _ => match work.unassigned.first().map_or(0, |f| id.shard.saturating_sub(f.next)) {
+            _ if is_retry => format!("{busy}; the job's requeued {unit}s go before its new ones"),
+            _ => match work.untouched().next().map_or(0, |run| id.shard.saturating_sub(run.first)) {
                 0 => busy,
                 1 => format!("{busy}, and 1 {unit} of the job is ahead in the queue"),
                 before => format!("{busy}, and {before} {unit}s of the job are ahead in the queue"),
@@ -278,10 +271,11 @@ impl Explainer<'_> {
         (code, headline)
     }
 
-    /// Returns up to 100 other waiting jobs with the same project and requirements.
-    fn other_jobs(&self, id: JobId, job: &Job, work: &JobWork) -> impl Iterator<Item = JobId> {
-        let waiting = self.scheduler.fair_share().jobs((work.shape, job.project())).map(|(_, job)| job).take(100);
-        waiting.filter(move |other| *other != id)
+    /// Returns up to 100 other waiting jobs with the same project and shape. A job may appear more than once.
+    fn other_jobs(&self, id: JobId, job: &Job) -> impl Iterator<Item = JobId> {
+        let queue = self.scheduler.queue();
+        let waiting = queue.shapes_of(id).take(1).flat_map(|shape| queue.jobs(shape, job.project()));
+        waiting.filter(move |other| *other != id).take(100)
     }
 }
 

@@ -76,7 +76,7 @@ impl WaitingReasons<'_> {
             return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
         }
         let work = world.scheduler.work(id).filter(|_| !job.is_complete())?;
-        if job.accepts_tasks && job.folded_count == job.shard_count {
+        if job.accepts_tasks() && job.folded_count == job.shard_count {
             return Some(Reason::AwaitingTasks);
         }
         self.of_next_shard(id, job, work)
@@ -84,22 +84,24 @@ impl WaitingReasons<'_> {
 
     fn of_next_shard(&mut self, id: JobId, job: &Job, work: &JobWork) -> Option<Reason> {
         let world = self.world;
-        let retry = work.pending_retries().next().map(|(_, retry)| retry);
-        let required = &*work.demand(job, work.next_shard()?);
+        let shard = work.next_shard()?;
+        let retry = work.wait(shard);
+        let required = &*work.demand(job, shard);
         if job.concurrency_room() == Some(0) {
             return Some(Reason::ConcurrencyLimit);
         }
-        if retry.is_some_and(|retry| retry.ready_at > world.at) {
-            return Some(Reason::BackingOff);
-        }
-        let avoid = retry.filter(|retry| world.avoids(retry)).map_or(&[][..], |retry| &retry.avoid);
+
         let supply =
             *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
+        if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.at) {
+            return Some(Reason::BackingOff);
+        }
+        let avoid = world.avoided(work, shard);
         Some(match supply.without(avoid, required, &world) {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
-            _ if retry.is_none() && world.scheduler.fair_share().is_throttled(job.project()) => Reason::ProjectLimit,
-            _ if retry.is_none() && work.is_backlogged => Reason::NoFreeSlot,
-            Some(_) => world.served_before(id, job, work, retry.is_some()),
+            _ if retry.is_none() && world.scheduler.queue().is_throttled(job.project()) => Reason::ProjectLimit,
+            _ if retry.is_none() && work.is_backlogged() => Reason::NoFreeSlot,
+            Some(_) => world.served_before(id, job),
             None if super::shard::may_be_held_back(required) => Reason::NoFreeSlot,
             None => Reason::NextInLine,
         })
@@ -114,7 +116,7 @@ impl Supply {
 
     /// Why no agent remains once those in `avoid` are excluded; `None` if an agent could run the shard now.
     fn without(self, avoid: &[AgentId], required: &Demand, world: &World) -> Option<Reason> {
-        if avoid.is_empty() || self.stop.is_some_and(|stop| stop != Reason::NoFreeSlot) {
+        if avoid.is_empty() || self.stop.is_some() {
             return self.stop;
         }
         let avoid: BTreeSet<AgentId> = avoid.iter().copied().collect();

@@ -1,7 +1,9 @@
 //! State transitions of jobs.
 
 use super::dependencies::Unmet;
-use super::{Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RowOutcome, RunningEffect, Stage, TaskRow, TaskTimes};
+use super::{
+    Execution, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RowOutcome, RunningEffect, Stage, TaskRow, TaskTimes,
+};
 use crate::adapter::Adapter;
 use crate::cluster::Now;
 use crate::demand::Demand;
@@ -105,13 +107,8 @@ impl Jobs {
             submitted: Arc::new(e.clone()),
             input_names,
             by,
-            is_reproducible: policy.is_bit_exact(),
             allows_speculation: policy.allows_speculation,
-            is_verifiable: policy.is_verifiable(),
-            consent: policy.consent,
-            metering: policy.metering,
-            tasks: policy.tasks,
-            accepts_tasks: e.is_open,
+            execution: Execution::new(policy, e.is_open),
             created_at: now.at,
             prices,
             expected_accumulator_bytes: adapter
@@ -183,7 +180,7 @@ impl Jobs {
                 JobChange::Priority(priority) => submitted.priority = *priority,
                 JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
                 JobChange::Paused(is_paused) => job.paused = is_paused.then(|| job.paused.unwrap_or(index)),
-                JobChange::Closed => job.accepts_tasks = false,
+                JobChange::Closed => job.execution.close(),
             }
         }
         self.set_deadline_indexed(e.job, true);
@@ -217,7 +214,7 @@ impl Jobs {
             if let reused @ 1.. = job.reused_task_count() {
                 job.accepted_count = reused;
                 job.folded_count = reused;
-                job.succeeded_task_count = reused;
+                job.tasks_mut().counts.succeeded = reused;
             }
         });
         self.set_unfunded(id, true);
@@ -283,20 +280,20 @@ impl Jobs {
     }
 
     pub(crate) fn pin(&mut self, id: JobId, builds: Arc<[alloc::string::String]>) {
-        self.job_mut(id).builds = builds;
+        self.job_mut(id).execution = Execution::BuiltIn { is_reproducible: false, builds };
     }
 
     pub(crate) fn set_starved(&mut self, id: JobId, is_starved: bool) {
-        self.job_mut(id).is_starved = is_starved;
+        self.job_mut(id).tasks_mut().is_starved = is_starved;
         self.set_unfunded(id, is_starved);
     }
 
     /// Changes what is known about the times of a job's tasks, and prefetches them from now on if they are short.
     pub(crate) fn time_tasks(&mut self, id: JobId, change: impl FnOnce(&mut TaskTimes)) {
         let job = self.job_mut(id);
-        change(&mut job.task_times);
+        change(&mut job.tasks_mut().times);
         let demand = &job.stages[0].demand;
-        let sharing = demand.sharing_if(job.task_times.are_worth_prefetching());
+        let sharing = demand.sharing_if(job.task_times().are_worth_prefetching());
         if demand.sharing != sharing {
             self.change_demand(id, |demand| demand.sharing = sharing);
         }
@@ -368,11 +365,12 @@ impl Jobs {
         let job = self.job_mut(row.job);
         let count = row.batch.count();
         job.folded_count += count;
-        *match row.outcome {
-            RowOutcome::Cancelled => &mut job.cancelled_task_count,
-            _ if row.has_succeeded => &mut job.succeeded_task_count,
-            _ => &mut job.failed_task_count,
-        } += count;
+        let counts = &mut job.tasks_mut().counts;
+        match row.outcome {
+            RowOutcome::Cancelled => counts.cancelled += count,
+            _ if row.has_succeeded => counts.succeeded += count,
+            _ => counts.failed += count,
+        }
         row.sequence = self.row_count + 1;
         self.row_count += count;
         self.conclude_tasks(row.job, row.recorded);
@@ -381,9 +379,11 @@ impl Jobs {
     /// Makes the end of a job with tasks due, if all of them have finished or too many have failed.
     pub(crate) fn conclude_tasks(&mut self, id: JobId, index: EventIndex) {
         let job = &self[id];
-        let is_stopped =
-            job.tasks.and_then(|tasks| tasks.max_failures).is_some_and(|max| job.failed_task_count >= max.max(1));
-        if is_stopped || (job.is_complete() && job.succeeded_task_count < job.shard_count) {
+        let is_stopped = job
+            .tasks()
+            .and_then(|tasks| tasks.policy.max_failures)
+            .is_some_and(|max| job.task_counts().failed >= max.max(1));
+        if is_stopped || (job.is_complete() && job.task_counts().succeeded < job.shard_count) {
             self.with_failed_tasks.get_or_insert_with(id, || index);
         } else if job.is_complete() {
             self.finish_stage(id);
@@ -461,7 +461,7 @@ impl Jobs {
             job.ended_at = Some(now.at);
             job.paused = None;
             job.started_count = 0;
-            job.accepts_tasks = false;
+            job.execution.close();
             job.awaited = Arc::default();
             job.result.take_if(|_| error.is_some());
             job.error = error;

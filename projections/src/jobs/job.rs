@@ -1,7 +1,7 @@
 //! The record of one job.
 
-use super::TaskTimes;
-use crate::adapter::{Accumulator, Adapter, Adapters, Consent, Metering, Reducer, Reliance, TaskNeeds, TaskPolicy};
+use super::{Execution, TaskCounts, TaskTimes, Tasks};
+use crate::adapter::{Accumulator, Adapter, Adapters, Reducer, Reliance, TaskNeeds};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::borrow::Cow;
@@ -112,18 +112,8 @@ pub struct Job {
     pub input_names: Arc<[Option<Arc<str>>]>,
     pub reused: Arc<Reused>,
     pub by: RequestOrigin,
-    /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
-    pub is_reproducible: bool,
-    /// Otherwise, the software builds that compute and check all of its shards: those of its first agent.
-    pub builds: Arc<[String]>,
+    pub execution: Execution,
     pub allows_speculation: bool,
-    pub is_verifiable: bool,
-    pub consent: Option<Consent>,
-    pub metering: Option<Metering>,
-    /// Set if each shard is a task.
-    pub tasks: Option<TaskPolicy>,
-    /// Whether it was submitted as open, and has not been closed.
-    pub accepts_tasks: bool,
     pub created_at: Timestamp,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
@@ -143,9 +133,7 @@ pub struct Job {
     /// The version of the price table at submission, which applies to all stages.
     pub prices: u32,
     pub hold: Option<Hold>,
-    /// Whether the job has tasks to start, but its escrow does not cover the next one.
-    pub is_starved: bool,
-    pub task_times: TaskTimes,
+
     /// Shards planned so far, over all stages.
     pub shard_count: u64,
     /// Shards that have been assigned at least once and have no accepted result. 0 once the job has finished.
@@ -157,12 +145,7 @@ pub struct Job {
     /// Leases that agents hold, including those for spot checks and speculative attempts.
     pub in_flight_count: u64,
     pub failed_attempt_count: u64,
-    /// Tasks whose row says that they succeeded, including reused ones.
-    pub succeeded_task_count: u64,
-    /// Tasks whose row says that they failed.
-    pub failed_task_count: u64,
-    /// Tasks that were cancelled one by one.
-    pub cancelled_task_count: u64,
+
     /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u64,
     /// Results that failed validation, plus spot checks in which agents disagreed.
@@ -193,6 +176,60 @@ impl Job {
         self.submitted.project
     }
 
+    /// Returns the state of a job of tasks, or `None` for a built-in kind.
+    pub fn tasks(&self) -> Option<&Tasks> {
+        match &self.execution {
+            Execution::Tasks(tasks) => Some(tasks),
+            Execution::BuiltIn { .. } => None,
+        }
+    }
+
+    pub(super) fn tasks_mut(&mut self) -> &mut Tasks {
+        let Execution::Tasks(tasks) = &mut self.execution else { panic!("the job must have tasks") };
+        tasks
+    }
+
+    pub fn has_tasks(&self) -> bool {
+        self.tasks().is_some()
+    }
+
+    /// See [`Tasks::accepts_more`].
+    pub fn accepts_tasks(&self) -> bool {
+        self.tasks().is_some_and(|tasks| tasks.accepts_more)
+    }
+
+    /// See [`Tasks::is_starved`].
+    pub fn is_starved(&self) -> bool {
+        self.tasks().is_some_and(|tasks| tasks.is_starved)
+    }
+
+    /// Returns the number of finished tasks by outcome, which are all 0 for a built-in kind.
+    pub fn task_counts(&self) -> TaskCounts {
+        self.tasks().map(|tasks| tasks.counts).unwrap_or_default()
+    }
+
+    pub(crate) fn task_times(&self) -> TaskTimes {
+        self.tasks().map(|tasks| tasks.times).unwrap_or_default()
+    }
+
+    /// Returns whether results are spot-checked, can be recalled, and bear on their agent's trust level.
+    pub fn is_verifiable(&self) -> bool {
+        !self.has_tasks()
+    }
+
+    /// Returns whether all honest agents return identical bytes for a shard.
+    pub fn is_reproducible(&self) -> bool {
+        matches!(self.execution, Execution::BuiltIn { is_reproducible: true, .. })
+    }
+
+    /// Returns the software builds that the job is pinned to, if any.
+    pub(crate) fn builds(&self) -> &[String] {
+        match &self.execution {
+            Execution::BuiltIn { builds, .. } => builds,
+            Execution::Tasks(_) => &[],
+        }
+    }
+
     /// Checks that a client can still act on the job. `action` describes the request in the error.
     ///
     /// # Errors
@@ -208,7 +245,7 @@ impl Job {
     pub fn require_room_for_tasks(&self) -> Result<(), Rejection> {
         self.require_open("add tasks")?;
         let reason = match self {
-            Job { accepts_tasks: false, .. } => "the job was not submitted as open, or has been closed",
+            _ if !self.accepts_tasks() => "the job was not submitted as open, or has been closed",
             Job { hold: None, .. } => "the job has not started yet",
             _ => return Ok(()),
         };
@@ -233,7 +270,7 @@ impl Job {
 
     /// Returns whether the results of all shards planned so far have been folded, and no tasks can be added.
     pub fn is_complete(&self) -> bool {
-        !self.accepts_tasks && self.hold.is_some() && self.folded_count == self.shard_count
+        !self.accepts_tasks() && self.hold.is_some() && self.folded_count == self.shard_count
     }
 
     /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
@@ -317,15 +354,14 @@ impl Job {
 
     /// Returns whether its next agent sets its `builds`, because nothing has been computed with any yet.
     pub(crate) fn is_unpinned(&self) -> bool {
-        self.is_verifiable
-            && !self.is_reproducible
+        matches!(self.execution, Execution::BuiltIn { is_reproducible: false, .. })
             && self.stages.len() == 1
             && self.accepted_count + self.in_flight_count == 0
     }
 
     /// Returns how long a shard may run, if it is metered and has been planned.
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
-        let metering = self.metering?;
+        let metering = self.tasks()?.policy.metering;
         let stage = self.stage_of(shard)?;
         Some(
             stage
@@ -344,8 +380,8 @@ impl Job {
     /// Returns how many tasks its next leases should have.
     pub(crate) fn batch_size(&self) -> u32 {
         // If a batch is lost, nobody knows which of its tasks have had an attempt.
-        let policy = self.tasks.filter(|_| self.submitted.limits.get::<u16>(JobLimit::MaxAttempts).is_none());
-        policy.map_or(1, |policy| self.task_times.batch_size().min(policy.batch_size_max))
+        let tasks = self.tasks().filter(|_| self.submitted.limits.get::<u16>(JobLimit::MaxAttempts).is_none());
+        tasks.map_or(1, |tasks| tasks.times.batch_size().min(tasks.policy.batch_size_max))
     }
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.

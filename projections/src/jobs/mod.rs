@@ -2,12 +2,14 @@
 
 mod apply;
 mod dependencies;
+mod execution;
 mod job;
 mod rows;
 mod task_times;
 
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
+pub use execution::{Execution, TaskCounts, Tasks};
 pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, Reused, RunningEffect, Stage};
 pub use rows::{EndedAttempt, RowOutcome, TaskRow};

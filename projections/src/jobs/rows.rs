@@ -22,6 +22,8 @@ pub struct TaskRow {
     /// The agent of the last attempt, which may have been forgotten since. It and `attempt` are 0 for a cancelled task.
     pub agent: AgentId,
     pub attempt: AttemptNumber,
+    /// The number under which users see the last attempt.
+    pub number: AttemptNumber,
     pub has_succeeded: bool,
     pub outcome: RowOutcome,
 }
@@ -41,6 +43,8 @@ impl TaskRow {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EndedAttempt {
     pub lease: LeaseId,
+    /// The number under which users see the attempt. Leases that were taken back unstarted do not count.
+    pub number: AttemptNumber,
     pub agent: AgentId,
     /// The event that ended it, or that added its `result`.
     pub recorded: EventIndex,

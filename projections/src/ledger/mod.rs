@@ -247,7 +247,7 @@ impl Ledger {
     /// for one of its cores.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
         let cost_ns =
-            job.metering.map_or(job.shard_cost_ns(), |_| job.task_times.typical().0.saturating_mul(1_000_000));
+            job.tasks().map_or(job.shard_cost_ns(), |tasks| tasks.times.typical().0.saturating_mul(1_000_000));
         self.price_of(job).expect("an admitted job has a price").of_shard(cost_ns).num
     }
 

@@ -252,7 +252,7 @@ impl<'a> Verifier<'a> {
                 let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
 
                 // The recorded bits then come from checks that read blobs, which an export does not contain.
-                if bits == 0 && (job.tasks.is_some() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
+                if bits == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
                     continue;
                 }
                 if bits != e.checks.bits {

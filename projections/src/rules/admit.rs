@@ -81,6 +81,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             jobs::retirement::admit_settings(e).and_then(|()| deletion::check_period(e.period.flatten()))
         }
 
+        Event::SearchesLimited(_) => Ok(()),
         Event::LeasesRenewed(e) => {
             world.agents.require_session(e.agent, e.epoch)?;
             world.scheduler.admit_renewal(e, &world.cluster, at)

@@ -105,6 +105,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.tenants.apply(event, now.index);
         }
 
+        Event::SearchesLimited(e) => world.scheduler.set_search_limit(e.limit),
         Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
         Event::LeasesRenewed(e) => {
             world.scheduler.renew(e, &world.cluster, now.at);

@@ -64,7 +64,7 @@ impl World {
 /// Returns whether a blob is new to its project or, if a task has uploaded it, to that attempt.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     let blobs = world.tenants.blobs();
-    match e.uploader.filter(|(_, lease)| world.jobs.get(lease.job).is_some_and(|job| job.tasks.is_some())) {
+    match e.uploader.filter(|(_, lease)| world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())) {
         None => blobs.get(e.project, &e.digest).is_none(),
         Some((agent, lease)) => world
             .upload_grant(agent, lease)
@@ -134,7 +134,7 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
 
 pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
     let now = world.now();
-    let has_tasks = e.job.is_some_and(|job| world.jobs[job].tasks.is_some());
+    let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     let blobs = world.tenants.blobs_mut();
     let Some((_, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };

@@ -23,7 +23,7 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     if e.is_allowed {
         return;
     }
-    let jobs = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].consent.is_some());
+    let jobs = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].has_tasks());
     let holders = jobs.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);
     for agent in holders.filter(|id| world.agents[*id].provider == e.provider).collect::<BTreeSet<_>>() {
         world.scheduler.withdraw_unconsented(agent, &world.jobs, world.batch.index);

@@ -3,6 +3,7 @@
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
 use super::{agents, jobs, metering, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
+use crate::random::Random;
 use crate::tenants::next_midnight;
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -15,6 +16,8 @@ const ASSIGNED_SHARDS_MAX: u64 = 8192;
 /// Once its decisions take this much space, a batch defers everything that can wait. Facts may take up half a batch,
 /// and the decisions about them cannot wait.
 const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
+/// How soon a search that has seen only a sample of its candidates is repeated, if nothing else happens.
+const RESAMPLE_AFTER: DurationMs = DurationMs(250);
 
 /// Collects the decisions of one batch.
 pub(super) struct Decider<'a> {
@@ -24,7 +27,7 @@ pub(super) struct Decider<'a> {
     pub assignable: u64,
     /// Agents that are kept free for shards that are first in line but do not fit yet.
     pub withheld: BTreeSet<AgentId>,
-    /// Searches note here when they will stop waiting for an absent agent.
+    /// The earliest time at which a search of this batch wants to be repeated.
     pub wait_ends_at: core::cell::Cell<Option<Timestamp>>,
     decisions: Vec<Event>,
     bytes: usize,
@@ -55,6 +58,17 @@ impl Decider<'_> {
         self.wait_ends_at.update(|earlier| Some(earlier.map_or(at, |earlier| earlier.min(at))));
     }
 
+    /// Returns the candidates for a bounded search, and makes sure that those which it leaves out get their turn.
+    ///
+    /// `draw` takes a [sample](crate::collections::CowMap::sample) with the given size and random numbers.
+    pub fn sample<T>(&self, seen_max: usize, draw: impl FnOnce(usize, Random) -> (Vec<T>, bool)) -> Vec<T> {
+        let (sample, is_partial) = draw(self.world.scheduler.search_limit(seen_max), Random(self.world.batch.seed()));
+        if is_partial {
+            self.wake_at(self.world.at.after(RESAMPLE_AFTER));
+        }
+        sample
+    }
+
     /// Returns whether the batch may assign more shards.
     pub fn may_assign(&mut self) -> bool {
         !self.defer_if(self.assignable == 0) && !self.is_full()
@@ -76,7 +90,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     record_roots(d);
 
     // Respond to the batch's facts.
-    tasks::interruptions::withdraw_from_races(d);
+    tasks::interruptions::refuse_preemptions(d);
     results::decide::accept_or_reject(d);
     metering::cover_unpaid(d);
     scheduling::revoke::lost_races(d);
@@ -112,11 +126,13 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
 
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
     tasks::interruptions::restore(d);
-    let withheld_for_new = scheduling::assign::withhold_for_new(d);
-    scheduling::assign::assign_retries(d);
-    assign::assign_spot_checks(d);
-    recall::requeue_recalled(d);
-    scheduling::assign::assign_work(d, &withheld_for_new);
+    scheduling::serve::serve_queue(d, |d| {
+        assign::assign_spot_checks(d);
+        recall::requeue_recalled(d);
+        scheduling::stragglers::assign_speculative(d);
+    });
+    // A job's last untouched shard may have gone to an agent that is known to be slow.
+    scheduling::stragglers::assign_speculative(d);
     scheduling::moves::move_unstarted_tasks(d);
     payments::forfeit_holdback(d);
 
@@ -155,8 +171,8 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         world.aggregation.chains().deadlines().next().map(|(deadline, _)| deadline),
     ];
     let times = [
-        scheduler.next_retry_time(*at),
-        scheduler.tasks().next_readmission().map(|(until, ..)| until),
+        scheduler.next_backoff_end(),
+        scheduler.exclusions().next_readmission().map(|(until, ..)| until),
         jobs.next_deadline().map(|(deadline, _)| deadline),
         jobs.next_retirement().map(|(due, _)| due),
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),

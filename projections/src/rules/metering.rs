@@ -19,7 +19,8 @@ use forge_event::*;
 fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
     let job = &world.jobs[lease.job];
     let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
-    let (limit, metering) = job.time_limit(lease.shard).zip(job.metering).expect("the job is metered");
+    let (limit, tasks) = job.time_limit(lease.shard).zip(job.tasks()).expect("the job is metered");
+    let metering = tasks.policy.metering;
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
     claimed.min(world.at.since(grant.assigned_at)).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
@@ -73,7 +74,7 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
     let claims =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
     let times = bill(world, end, Purpose::Result, claims);
-    let was_known = world.jobs[end.job].task_times.are_known();
+    let was_known = world.jobs[end.job].task_times().are_known();
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
@@ -87,8 +88,8 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
         }
     });
     let job = &world.jobs[end.job];
-    world.scheduler.reshape(end.job, job);
-    if !was_known && job.task_times.are_known() {
+    world.scheduler.refresh_queue(end.job, job);
+    if !was_known && job.task_times().are_known() {
         world.scheduler.watch_stragglers(end.job, job, None, &world.cluster);
     }
 }
@@ -96,7 +97,7 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
 /// Bills attempts that are being stopped on their client's account, by the hub's clock. Call it while their leases are
 /// live.
 pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
-    if world.jobs[end.job].metering.is_none() {
+    if !world.jobs[end.job].has_tasks() {
         return;
     }
     // An agent that has gone may not have run anything since.
@@ -109,7 +110,7 @@ pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
 /// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
 pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
     let mut totals = BTreeMap::new();
-    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| d.world.jobs[unpaid.job].metering.is_some()) {
+    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
         *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
     }
     for (job, unpaid) in totals {
@@ -151,7 +152,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
 pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
     if world.jobs.open(id).is_some() {
         world.jobs.time_tasks(id, |known| known.assume_long());
-        world.scheduler.reshape(id, &world.jobs[id]);
+        world.scheduler.refresh_queue(id, &world.jobs[id]);
     }
     world.scheduler.reserve_prefetched_tasks(agent, &world.jobs);
 }
@@ -165,10 +166,8 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
     }
     let Some(escrow) = Escrow::of(world, id) else { return };
     let (job, Some(work)) = (&world.jobs[id], world.scheduler.work(id)) else { return };
-    let is_starved = escrow.shortfall(1) > 0
-        && job.paused.is_none()
-        && (!work.unassigned.is_empty() || work.pending_retries().next().is_some());
-    if is_starved || job.is_starved {
+    let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
+    if is_starved || job.is_starved() {
         world.jobs.set_starved(id, is_starved);
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
         match is_starved {
@@ -200,7 +199,7 @@ pub(super) fn settle(d: &mut Decider<'_>) {
         let job = &d.world.jobs[id];
         let project = job.project();
         let hold = job.hold.expect("only admitted jobs are noted");
-        if !job.is_starved {
+        if !job.is_starved() {
             if let Some(amount) = escrow.surplus() {
                 d.emit(CreditReleased { job: id, project, of: hold.transfer, amount });
             }

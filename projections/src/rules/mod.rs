@@ -171,6 +171,7 @@ impl World {
         assert!(at >= self.at, "log time must not go backwards");
         let is_new_day = at >= next_midnight(core::mem::replace(&mut self.at, at));
         self.batch.begin(salt, EventIndex(self.head.events));
+        self.scheduler.end_backoffs(&self.jobs, at);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
                 jobs::funding::refresh(self, project);

@@ -26,7 +26,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         Event::CreditHeld(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
-        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.metering.is_some()) => {
+        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.has_tasks()) => {
             world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
             unspend(world, e.job, e.amount);
         }
@@ -184,7 +184,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
-        let fixed_rate = d.world.jobs[unpaid.job].metering.is_none().then_some(unpaid.rate);
+        let fixed_rate = (!d.world.jobs[unpaid.job].has_tasks()).then_some(unpaid.rate);
         let (results, partners, metered) =
             groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
@@ -240,7 +240,7 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
     // So is the time of running tasks, after whose revocation this is called again.
-    if d.world.jobs[job].metering.is_some() && d.world.jobs[job].in_flight_count > 0 {
+    if d.world.jobs[job].has_tasks() && d.world.jobs[job].in_flight_count > 0 {
         return;
     }
     let amount = Credits(d.world.ledger.balance(Account::JobEscrow(job)).unsigned_abs());

@@ -4,7 +4,9 @@ use crate::cluster::Deadline;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::EndedAttempt;
+use crate::random::Random;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +21,7 @@ pub struct Observed {
     /// Whether the agent has shortened the attempt's batch, whose last task is then the one that is running.
     pub is_shortened: bool,
     pub(crate) cores: u32,
-    /// How long its program had run by `at`.
+    /// How long the program had run by `at`.
     pub(crate) ran: DurationMs,
     pub(crate) at: Deadline,
 }
@@ -38,7 +40,7 @@ pub(crate) struct Meter {
     pub running_cores: i64,
     /// The core time at time 0.
     base_ms: i128,
-    /// When the job's escrow was last compared with it, and when that runs out.
+    /// When the job's escrow was last compared with the meter, and when that escrow runs out.
     pub read_at: Deadline,
     due: Option<Deadline>,
 }
@@ -75,9 +77,9 @@ fn key(lease: LeaseId) -> Key {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Attempts {
     observed: CowMap<Key, Observed>,
-    /// Those of them that have not started.
+    /// The observed attempts that have not started.
     fetching: CowMap<Key, AgentId>,
-    /// For the jobs that have observed attempts.
+    /// The meters of the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
     /// The same jobs by [`Meter::due`].
     top_ups: CowMap<(Deadline, JobId), ()>,
@@ -100,14 +102,12 @@ impl Attempts {
         self.observed.of(job).map(move |(&(shard, attempt), seen)| (LeaseId { job, shard, attempt }, seen))
     }
 
-    /// Returns the first job from this one on that has attempts which have not started.
-    pub(crate) fn next_fetching_job(&self, from: JobId) -> Option<JobId> {
-        self.fetching.range_from(&(from, (0, 0))).next().map(|((job, _), _)| *job)
-    }
-
-    /// Returns a job's attempts that have not started.
-    pub(crate) fn fetching(&self, job: JobId) -> impl Iterator<Item = (LeaseId, AgentId)> {
-        self.fetching.of(job).map(move |(&(shard, attempt), agent)| (LeaseId { job, shard, attempt }, *agent))
+    /// Returns a [sample](CowMap::sample) of the attempts that have not started, and whether it leaves any out.
+    pub(crate) fn fetching(&self, count: usize, random: Random) -> (Vec<(LeaseId, AgentId)>, bool) {
+        let (sample, is_partial) = self.fetching.sample(&(JobId(u64::MAX), (0, 0)), count, random);
+        let attempts =
+            sample.into_iter().map(|((job, (shard, attempt)), agent)| (LeaseId { job, shard, attempt }, agent));
+        (attempts.collect(), is_partial)
     }
 
     pub(crate) fn meter(&self, job: JobId) -> Meter {

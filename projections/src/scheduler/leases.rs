@@ -16,6 +16,8 @@ pub struct Grant {
     pub assigned_at: Timestamp,
     pub job: JobId,
     pub attempt: AttemptNumber,
+    /// The number under which users see the attempt.
+    pub number: AttemptNumber,
     pub role: Role,
     /// Whether the job's shards are tasks.
     pub(super) are_tasks: bool,
@@ -54,7 +56,7 @@ pub(super) struct Released {
     pub are_tasks: bool,
     /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
     pub grant: (Timestamp, u32),
-    /// The same for the last grant that has no leases left.
+    /// The same time and count for the last grant that has no leases left.
     pub finished_grant: Option<(Timestamp, u32)>,
 }
 
@@ -64,7 +66,7 @@ pub(super) struct Released {
 /// lease would cost several searches per shard.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Leases {
-    /// Oldest first. An idle agent keeps its entry.
+    /// Each agent's grants, oldest first. An idle agent keeps its entry.
     held: CowMap<AgentId, Arc<Vec<Grant>>>,
     by_job: CowMap<(JobId, EventIndex), AgentId>,
     by_deadline: CowMap<(Deadline, EventIndex), AgentId>,

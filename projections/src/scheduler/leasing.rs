@@ -13,7 +13,7 @@ use forge_event::*;
 
 /// An attempt becomes a straggler after this multiple of the job's median turnaround, but no sooner than this many ms.
 const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
-/// The same until the job has [`MEDIAN_RESULTS_MIN`] results.
+/// The multiple and the minimum that apply until the job has [`MEDIAN_RESULTS_MIN`] results.
 const EARLY_STRAGGLER_AFTER: (u64, u64) = (4, 5_000);
 const MEDIAN_RESULTS_MIN: u64 = 8;
 
@@ -60,53 +60,27 @@ impl Scheduler {
         let count = e.shards.count();
         let first = e.shards.0[0].first;
         let work = self.work.get_mut(&e.job).expect("only shards of open jobs are assigned");
-        let is_first = e.role == Role::Work && work.retry(first).is_none();
+        let is_first = e.role == Role::Work && work.wait(first).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
         work.last_attempt = work.last_attempt.max(e.attempt);
         // An agent that was lost can get the very same attempt back.
         let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first, attempt: e.attempt });
         if is_first {
-            for run in &e.shards.0 {
-                let run = Run { last: run.last + e.batch_size - 1, ..*run };
-                if e.batch_size > 1 {
-                    work.batches.insert(run.first, run.last);
+            self.update(e.job, job, |work| {
+                for run in &e.shards.0 {
+                    let shards = Run { last: run.last + e.batch_size - 1, ..*run };
+                    because(work.start(job, shards, e.batch_size > 1));
                 }
-                let queued = work.unassigned.first_mut().expect("a first attempt takes unassigned shards");
-                assert!(queued.next == run.first && run.last <= queued.last, "shards must be assigned in order");
-                because(queued.origin);
-                match run.last < queued.last {
-                    true => queued.next = run.last + 1,
-                    false => drop(work.unassigned.remove(0)),
-                }
-            }
-            if work.unassigned.is_empty() {
-                self.fair_share.remove(work.queue(), e.job);
-            } else if job.stages.len() > 1 || job.stages[0].needs.columns().next().is_some() {
-                self.reshape(e.job, job);
-            }
+            });
         } else if e.role == Role::Work {
-            for shard in e.shards.iter() {
-                let retry = work.retries.get_mut(&shard).expect("a later attempt takes a requeued shard");
-                assert!(
-                    retry.pending && retry.attempt + AttemptNumber::from(restored.is_none()) == e.attempt,
-                    "attempt numbers must be consecutive"
-                );
-                if restored.is_some() {
-                    retry.lost.retain(|lost| *lost != (e.agent, e.attempt));
-                    *work.excused.get_or_default(shard) -= 1;
-                }
-                retry.pending = false;
-                because(retry.origin);
-                self.backoff.remove(&(retry.ready_at, e.job, shard));
-            }
+            self.update(e.job, job, |work| {
+                e.shards.iter().for_each(|shard| because(work.retry(job, shard, e.agent, e.attempt)));
+            });
         } else if e.role == Role::Speculative {
-            let (holder, grant) = self.newest_grant(e.job, first).expect("only watched grants are duplicated");
-            let grant = grant.clone();
-            self.speculation.start(e, holder, &grant);
-            because(grant.assigned);
+            because(self.start_races(e, job));
         }
 
-        let are_tasks = job.metering.is_some();
+        let are_tasks = job.has_tasks();
         self.workers.update(e.agent, |worker| {
             if are_tasks && restored.is_none() {
                 worker.drop_idle_time(now.at);
@@ -115,9 +89,9 @@ impl Scheduler {
         });
         let renew_at =
             match are_tasks && reserved == Resources::NONE {
-                // An early renewal is how the hub learns that they occupy their cores.
+                // An early renewal is how the hub learns that prefetched tasks occupy their cores.
                 true => cluster
-                    .deadline(now.at.after(job.task_times.patience(self.workers[e.agent].link)))
+                    .deadline(now.at.after(job.task_times().patience(self.workers[e.agent].link)))
                     .min(halfway(cluster, now.at, terms.first_term())),
                 false => halfway(cluster, now.at, terms.first_term()),
             };
@@ -126,6 +100,7 @@ impl Scheduler {
             assigned_at: restored.map_or(now.at, |attempt| attempt.assigned_at),
             job: e.job,
             attempt: e.attempt,
+            number: self.history(e.job, first).attempt_number(e.attempt),
             role: e.role,
             are_tasks,
             held: self.workers[e.agent].leases,
@@ -152,7 +127,7 @@ impl Scheduler {
     /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
     pub fn patience(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
         let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
-        is_prefetched.then(|| job.task_times.patience(self.workers[agent].link))
+        is_prefetched.then(|| job.task_times().patience(self.workers[agent].link))
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
@@ -171,9 +146,24 @@ impl Scheduler {
         }
     }
 
+    /// Records speculative attempts, and returns the event that granted the straggling ones.
+    fn start_races(&mut self, e: &ShardAssigned, job: &Job) -> EventIndex {
+        let (holder, grant) =
+            self.newest_grant(e.job, e.shards.0[0].first).expect("only watched grants are duplicated");
+        let grant = grant.clone();
+        let has_stragglers_left = self.update(e.job, job, |work| {
+            e.shards.iter().for_each(|shard| work.speculate(job, shard, (holder, grant.attempt), (e.agent, e.attempt)));
+            grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt))
+        });
+        if !has_stragglers_left {
+            self.speculation.unwatch(e.job, grant.assigned);
+        }
+        grant.assigned
+    }
+
     /// Returns the newest attempt at a shard whose grant has been watched.
     fn newest_grant(&self, job: JobId, shard: ShardIndex) -> Option<(AgentId, &Grant)> {
-        if let Some(&(agent, attempt)) = self.speculation.race(job, shard).and_then(|race| race.running.last()) {
+        if let Some(&(agent, attempt)) = self.work(job)?.race(shard).and_then(|race| race.running.last()) {
             return Some((agent, self.leases.find(agent, LeaseId { job, shard, attempt })?));
         }
         let grants = self.speculation.grants_with(job, shard);
@@ -181,15 +171,16 @@ impl Scheduler {
         live.find(|(_, grant)| grant.shards.contains(shard))
     }
 
-    /// Watches the grants of a job that has no unassigned shards left: all of them, or just the newest one of `only`.
+    /// Watches the grants of a job that has no untouched shards left: all of them, or just the newest one of `only`.
     pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
-        if !job.allows_speculation || self.work(id).is_none_or(|work| work.is_paused || !work.unassigned.is_empty()) {
+        let Some(work) = self.work.get(&id) else { return };
+        if !job.allows_speculation || work.is_paused || work.untouched_count() > 0 {
             return;
         }
         let newest = only.and_then(|agent| Some((agent, self.leases.of(agent).last()?)));
         let all = only.is_none().then(|| self.leases.of_job(id));
         for (agent, grant) in newest.into_iter().chain(all.into_iter().flatten()) {
-            if grant.role.is_work() && grant.shards.iter().any(|shard| self.speculation.has_room(id, shard)) {
+            if grant.role.is_work() && grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt)) {
                 let since = cluster.deadline(self.straggler_time(job, agent, grant));
                 self.speculation.watch(agent, grant, since);
             }
@@ -201,8 +192,8 @@ impl Scheduler {
         if let Some(limit) = job.time_limit(grant.shards.0[0].first) {
             // Until some tasks have finished, nothing but the time limit says what is slow.
             let (factor, min_ms) = STRAGGLER_AFTER;
-            let usual_ms = job.task_times.typical().0.max(job.turnaround_ms());
-            let ms = if job.task_times.are_known() { usual_ms * factor } else { limit.0 / 2 };
+            let usual_ms = job.task_times().typical().0.max(job.turnaround_ms());
+            let ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
             return grant.assigned_at.after(DurationMs(ms.max(min_ms)));
         }
         let worker = &self.workers[agent];
@@ -270,12 +261,18 @@ impl Scheduler {
         let mut slowdown = None;
         let mut losers = Vec::new();
         if released.is_work {
-            let work = self.work_mut(e.job);
-            assert!(work.accepted.insert_all(&e.shards) == released.count, "a shard must be accepted only once");
-            for shard in e.shards.iter() {
-                assert!(work.retries.remove(&shard).is_none_or(|retry| !retry.pending), "a pending shard has no lease");
+            // None of these transitions affects the queue.
+            let work = self.work.get_mut(&e.job).expect("only results of open jobs are accepted");
+            for run in &e.shards.0 {
+                for shard in work.recorded(*run) {
+                    let lost = work.end_race(job, shard, e.attempt).into_iter();
+                    losers.extend(lost.map(|(agent, attempt)| (agent, LeaseId { job: e.job, shard, attempt })));
+                }
+                // Whether a task is done depends on what its result says.
+                if !released.are_tasks {
+                    work.accept(job, *run, e.attempt);
+                }
             }
-            losers = self.speculation.finish(e);
             // A later attempt may have resumed from a checkpoint, and would then look faster than it is.
             let grant = released.finished_grant.filter(|_| e.attempt == 1 && acceptance.is_reference);
             if let Some(sample) = grant.and_then(|grant| self.sample(end, job, grant, acceptance.now)) {
@@ -287,7 +284,7 @@ impl Scheduler {
         let turnaround_ms = acceptance.now.at.since(released.grant.0).0;
         self.free(end, &released, |worker| {
             slowdown.into_iter().for_each(|percent| worker.record_slowdown(percent));
-            let task_time = job.task_times.are_short().then(|| job.task_times.typical());
+            let task_time = job.task_times().are_short().then(|| job.task_times().typical());
             worker.last_job = Some(e.job);
             worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch, task_time);
         });
@@ -312,7 +309,7 @@ impl Scheduler {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
         let slots = self.workers[end.agent].slots()?;
         Some(Sample { turnaround_ms: now.at.since(assigned_at).0, held, slots, shard_cost_ns })
-            .filter(|sample| sample.is_useful() && job.metering.is_none())
+            .filter(|sample| sample.is_useful() && !job.has_tasks())
     }
 
     /// Ends leases without a result, and reports the events that granted them.
@@ -339,9 +336,10 @@ impl Scheduler {
         let mut orphaned = Runs::default();
         for shard in end.shards.iter().filter(|_| job.ended.is_none()) {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
-            match self.speculation.drop_out(end.agent, lease) {
+            let work = self.work.get_mut(&end.job).expect("the job is open and admitted");
+            match work.drop_out(job, shard, end.attempt) {
                 None => orphaned.push(shard),
-                Some(_) if self.work(end.job).is_some_and(|work| work.is_paused) => {}
+                Some(_) if work.is_paused => {}
                 Some((agent, attempt)) => {
                     let grant =
                         self.leases.find(agent, LeaseId { attempt, ..lease }).expect("a running attempt has a lease");

@@ -1,23 +1,23 @@
 //! The scheduler: which shards are waiting, who holds which lease, and who is served next.
 //!
-//! [`fair_share`] orders projects, people and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
-//! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
-//! at stragglers. [`classes`] and [`consent`] decide which agents can and may run a shard.
-//! [`tasks`], [`batches`] and [`attempts`] have what is specific to jobs with tasks.
+//! [`shards`] has the state of each shard, and [`history`] what follows from its earlier attempts. [`queue`] orders the
+//! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends leases,
+//! [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`], [`consent`] and
+//! [`exclusions`] decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks.
 
 mod attempts;
-mod batches;
 mod classes;
 mod conditions;
 mod consent;
 mod core_time;
-mod fair_share;
+mod exclusions;
+mod history;
 mod leases;
 mod leasing;
 mod placement;
-mod retry;
+mod queue;
+mod shards;
 mod speculation;
-mod tasks;
 mod terms;
 mod timing;
 mod worker;
@@ -28,148 +28,43 @@ pub(crate) use attempts::{Interrupted, Meter};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::Refusal;
+pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
+pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
-pub use retry::Retry;
-pub(crate) use retry::{AVOID_COUNT_MAX, is_excused};
-pub(crate) use tasks::{Rerun, SavedState, TaskHistory};
+pub(crate) use queue::{Part, Place, Room, Shape};
+pub(crate) use shards::RetryKey;
+pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
 pub use worker::Worker;
 pub use workers::Workers;
 
-use crate::collections::{CowMap, Interner, ShardSet};
-use crate::demand::{Demand, Sharing};
+use crate::cluster::Cluster;
+use crate::collections::CowMap;
 use crate::digest::impl_root;
-use crate::jobs::Job;
-use alloc::borrow::Cow;
+use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
-use fair_share::{FairShare, Owner, Queue};
-use forge_event::*;
+use exclusions::Exclusions;
+use forge_event::{AgentId, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, Timestamp};
 use placement::Locality;
-use retry::{AVOID_TIME, remember};
+use queue::Queue;
 use serde::{Deserialize, Serialize};
 use speculation::Speculation;
-use tasks::Tasks;
 use timing::TimingProfiles;
 
-/// Backoff after the first failed attempt. It doubles with each further one.
-const BACKOFF_MS: u64 = 250;
-const BACKOFF_MS_MAX: u64 = 30_000;
-
-/// Consecutive shards that are waiting for their first attempt.
-#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-pub struct UnassignedRun {
-    pub next: ShardIndex,
-    pub last: ShardIndex,
-    /// The event that queued the shards.
-    pub origin: EventIndex,
-}
-
-impl UnassignedRun {
-    pub(crate) fn count(&self) -> u64 {
-        Run { first: self.next, last: self.last }.count()
-    }
-}
-
-/// The remaining work of an open, admitted job.
-///
-/// A job of 10⁸ shards has to stay small, so only retries are listed individually.
-#[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct JobWork {
-    pub project: ProjectId,
-    owner: Owner,
-    /// The number of the demand of the job's next shard. Jobs with the same shape compete for the same agents.
-    pub shape: u32,
-    pub priority: u8,
-    /// Whether the job gets no new leases, because it is paused, starved of credits or at its limit of concurrency.
-    pub is_paused: bool,
-    /// Whether so many of its tasks are requeued that no new ones start.
-    pub(crate) is_backlogged: bool,
-    pub unassigned: Vec<UnassignedRun>,
-    /// The highest attempt number of any shard.
-    pub last_attempt: AttemptNumber,
-    retries: CowMap<ShardIndex, Retry>,
-    /// Attempts that do not count as failures of the shard: the agent was lost, did not sign, or ran out of disk.
-    excused: CowMap<ShardIndex, AttemptNumber>,
-    /// What the shards of a built-in kind reserve if its estimate was too low for them. Their spot checks need it too.
-    raised: CowMap<ShardIndex, Resources>,
-    /// The unfinished tasks whose program has already run.
-    histories: CowMap<ShardIndex, TaskHistory>,
-    /// The first and the last task of each lease that has several.
-    batches: CowMap<ShardIndex, ShardIndex>,
-    accepted: ShardSet,
-}
-
-impl JobWork {
-    pub fn is_accepted(&self, shard: ShardIndex) -> bool {
-        self.accepted.contains(shard)
-    }
-
-    pub fn retry(&self, shard: ShardIndex) -> Option<&Retry> {
-        self.retries.get(&shard)
-    }
-
-    /// Returns what the next attempt at a shard demands of its agent.
-    pub fn demand<'j>(&self, job: &'j Job, shard: ShardIndex) -> Cow<'j, Demand> {
-        let mut demand = job.demand(shard);
-        if let Some(raised) = self.raised.get(&shard) {
-            let required = &mut demand.to_mut().required;
-            required.mem_bytes_min = raised.memory_bytes;
-            required.scratch_bytes_min = raised.scratch_bytes;
-        }
-        if self.retry(shard).is_some_and(Retry::is_suspect) {
-            demand.to_mut().sharing = Sharing::Exclusive;
-        }
-        if let Some(bytes) = self.task_history(shard).memory_bytes {
-            demand.to_mut().required.mem_bytes_min = bytes;
-        }
-        demand
-    }
-
-    /// Returns whether a shard reserves more than its kind's estimate.
-    pub(crate) fn is_raised(&self, shard: ShardIndex) -> bool {
-        self.raised.contains(&shard)
-    }
-
-    /// Returns the next shard that is waiting for an agent.
-    pub fn next_shard(&self) -> Option<ShardIndex> {
-        self.pending_retries().next().map(|(shard, _)| shard).or(self.unassigned.first().map(|run| run.next))
-    }
-
-    /// Returns the number of requeued shards that have no result yet.
-    pub fn retry_count(&self) -> u64 {
-        self.retries.len()
-    }
-
-    /// Returns the requeued shards that are waiting for an agent, in ascending order.
-    pub fn pending_retries(&self) -> impl Iterator<Item = (ShardIndex, &Retry)> {
-        self.retries.iter().filter(|(_, retry)| retry.pending).map(|(shard, retry)| (*shard, retry))
-    }
-
-    pub(crate) fn excused_count(&self, shard: ShardIndex) -> AttemptNumber {
-        self.excused.get(&shard).copied().unwrap_or(0)
-    }
-
-    pub(crate) fn accepted(&self) -> &ShardSet {
-        &self.accepted
-    }
-
-    fn queue(&self) -> Queue {
-        (self.shape, self.project, self.owner)
-    }
-}
-
-/// Queues, leases and the agents' capacity.
+/// The queue, the leases and the agents' capacity.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Scheduler {
     work: CowMap<JobId, JobWork>,
-    /// The distinct demands of the jobs in `work`.
-    shapes: Interner<Demand>,
-    fair_share: FairShare,
-    /// The pending retries of jobs that are not paused, by the time at which they are ready.
-    backoff: CowMap<(Timestamp, JobId, ShardIndex), ()>,
+    queue: Queue,
+    /// The jobs that have shards in backoff, by the time at which the first backoff ends.
+    backoffs: CowMap<(Timestamp, JobId), ()>,
+    /// The jobs that have tasks in the state [`ShardState::Rerunning`].
+    rerunning: CowMap<JobId, ()>,
+    /// The requests to cancel tasks that have not been carried out yet.
+    cancellations: CowMap<(JobId, ShardIndex), EventIndex>,
     leases: Leases,
     /// Finished jobs that still have leases to revoke.
     finished: CowMap<JobId, ()>,
@@ -177,11 +72,13 @@ pub struct Scheduler {
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
-    tasks: Tasks,
+    exclusions: Exclusions,
     attempts: Attempts,
+    /// See [`SearchesLimited`](forge_event::SearchesLimited).
+    search_limit: Option<u16>,
 }
 
-impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing, tasks, attempts; shapes });
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, attempts; search_limit });
 
 impl Scheduler {
     /// Returns the work of an open, admitted job.
@@ -214,31 +111,53 @@ impl Scheduler {
         self.timing.iter()
     }
 
-    /// Returns the size of the table of shapes, which is bounded by the number of jobs open at one time.
+    /// Returns the size of the table of shapes, which is bounded by the number of shapes waiting at one time.
     pub fn shape_count(&self) -> u32 {
-        self.shapes.len()
+        self.queue.shapes().len()
     }
 
-    pub(crate) fn fair_share(&self) -> &FairShare {
-        &self.fair_share
+    pub(crate) fn queue(&self) -> &Queue {
+        &self.queue
+    }
+
+    pub(crate) fn exclusions(&self) -> &Exclusions {
+        &self.exclusions
+    }
+
+    pub(crate) fn exclusions_mut(&mut self) -> &mut Exclusions {
+        &mut self.exclusions
+    }
+
+    pub(crate) fn cancellations(&self) -> &CowMap<(JobId, ShardIndex), EventIndex> {
+        &self.cancellations
+    }
+
+    /// Returns the history of a shard, which is empty once its job has finished.
+    pub fn history(&self, job: JobId, shard: ShardIndex) -> &History {
+        self.work(job).map_or(&history::EMPTY, |work| work.history(shard))
+    }
+
+    /// Returns how many items a bounded search may look at, given its usual limit.
+    pub(crate) fn search_limit(&self, usual: usize) -> usize {
+        self.search_limit.map_or(usual, |limit| usize::from(limit).clamp(1, usual))
+    }
+
+    pub(crate) fn set_search_limit(&mut self, limit: u16) {
+        self.search_limit = Some(limit);
     }
 
     pub(crate) fn speculation(&self) -> &Speculation {
         &self.speculation
     }
 
-    /// Returns the retries whose backoff is over, longest waiting first.
-    pub(crate) fn ready_retries(&self, at: Timestamp) -> impl Iterator<Item = (Timestamp, JobId, ShardIndex)> {
-        self.backoff.keys().copied().take_while(move |(ready_at, ..)| *ready_at <= at)
+    /// Returns a job that has tasks to requeue after their results.
+    pub(crate) fn first_rerunning_job(&self) -> Option<JobId> {
+        self.rerunning.first_key().copied()
     }
 
-    /// Returns the next time after `at` at which a retry becomes ready or stops avoiding agents.
-    pub(crate) fn next_retry_time(&self, at: Timestamp) -> Option<Timestamp> {
-        let after = |at: Timestamp| {
-            self.backoff.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|(key, ())| key.0)
-        };
-        let unavoided = after(Timestamp(at.0.saturating_sub(AVOID_TIME.0))).map(|ready_at| ready_at.after(AVOID_TIME));
-        after(at).into_iter().chain(unavoided).min()
+    /// Returns when the next backoff ends.
+    pub(crate) fn next_backoff_end(&self) -> Option<Timestamp> {
+        self.backoffs.first_key().map(|(at, _)| *at)
     }
 
     /// Returns a finished job that still has leases.
@@ -266,180 +185,135 @@ impl Scheduler {
 
     /// Starts tracking an admitted job.
     pub(crate) fn add_job(&mut self, id: JobId, job: &Job, owner: &str) {
-        let work = JobWork {
-            owner: Owner::named(owner),
-            project: job.project(),
-            shape: self.shapes.acquire(job.demand(0).into_owned()),
-            priority: job.submitted.priority,
-            is_paused: job.paused.is_some(),
-            last_attempt: 1,
-            ..JobWork::default()
-        };
-        self.work.insert(id, work);
+        let work = self.work.get_or_default(id);
+        work.is_paused = job.paused.is_some();
+        work.last_attempt = 1;
+        self.queue.add_job(id, job.project(), owner, job.submitted.priority);
     }
 
-    /// Queues shards for a first attempt: those of a new stage, or those whose results were recalled.
-    pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
-        // Each run stays within one stage, so that its shards have the same demand.
-        let runs = shards.iter().flat_map(|run| {
-            let stages = job.stages[usize::from(job.stage_number_of(run.first))..].iter();
-            stages.take_while(|stage| stage.shards.first <= run.last).map(move |stage| UnassignedRun {
-                next: run.first.max(stage.shards.first),
-                last: run.last.min(stage.shards.last),
-                origin,
-            })
-        });
-        self.work_mut(id).unassigned.extend(runs);
-        self.reshape(id, job);
-        self.enqueue(id);
-    }
-
-    /// Moves a job to the queue for the demand of its next unassigned shard, if it is in another.
-    pub(crate) fn reshape(&mut self, id: JobId, job: &Job) {
+    /// Changes the states of a job's shards, and keeps the queue and the timers in step.
+    pub(crate) fn update<T>(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork) -> T) -> T {
         let work = self.work.get_mut(&id).expect("the job is open and admitted");
-        let next = work.unassigned.first().map(|run| job.demand(run.next));
-        let Some(demand) = next.filter(|demand| self.shapes[work.shape] != **demand) else { return };
-        self.fair_share.remove(work.queue(), id);
-        self.shapes.release(work.shape);
-        work.shape = self.shapes.acquire(demand.into_owned());
-        self.enqueue(id);
-    }
-
-    /// Queues shards whose results were recalled. Their attempts are counted afresh.
-    pub(crate) fn restart(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
-        self.unaccept(id, shards);
-        self.work_mut(id).excused.retain(|shard, _| !shards.contains(*shard));
-        self.work_mut(id).raised.retain(|shard, _| !shards.contains(*shard));
-        self.speculation.forget_shards(id, shards);
-        self.queue_shards(id, job, &shards.0, origin);
-    }
-
-    /// Sets what further attempts at a shard reserve.
-    pub(crate) fn raise(&mut self, id: JobId, shard: ShardIndex, resources: Resources) {
-        self.work_mut(id).raised.insert(shard, resources);
-    }
-
-    /// Withdraws the acceptance of results.
-    pub(crate) fn unaccept(&mut self, id: JobId, shards: &Runs) {
-        assert!(self.work_mut(id).accepted.remove_all(shards) == shards.count(), "the shards must have been accepted");
-    }
-
-    fn enqueue(&mut self, id: JobId) {
-        if let Some(work) =
-            self.work.get(&id).filter(|work| !work.is_paused && !work.is_backlogged && !work.unassigned.is_empty())
-        {
-            self.fair_share.add(work.queue(), id, work.priority, self.shapes.len());
+        let was_exhausted = work.untouched_count() == 0 && work.requeued_count() == 0;
+        let old_backoff_end = work.next_backoff_end();
+        let outcome = change(work);
+        let new_backoff_end = work.next_backoff_end();
+        if old_backoff_end != new_backoff_end {
+            old_backoff_end.into_iter().for_each(|at| self.backoffs.set_member((at, id), false));
+            new_backoff_end.into_iter().for_each(|at| self.backoffs.set_member((at, id), true));
         }
+        self.rerunning.set_member(id, work.reruns().next().is_some());
+        if was_exhausted && work.requeued_count() > 0 {
+            self.queue.forgive(id);
+        }
+        self.refresh_queue(id, job);
+        outcome
     }
 
-    /// Schedules a retry of shards whose attempt by `agent` ended without a result.
-    pub(crate) fn requeue(&mut self, e: &ShardRequeued, agent: AgentId, now: crate::cluster::Now) {
-        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are requeued");
-        let failure_count = e.attempt.saturating_sub(work.task_history(e.shards.0[0].first).stop_count);
-        let wait_ms = match e.reason {
-            // The shard is not at fault, so another agent may start at once.
-            RequeueReason::Revoked
-            | RequeueReason::Voided
-            | RequeueReason::OutOfMemory
-            | RequeueReason::Underestimated => 0,
-            reason if reason.is_planned_stop() => 0,
-            _ => (BACKOFF_MS << failure_count.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
+    /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
+    pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
+        let work = self.work.get(&id).expect("the job is open and admitted");
+        let describe = |(part, first)| {
+            let demand = work.demand(job, first);
+            let size = if part == Part::Untouched { demand.resources() } else { work.smallest_retry(part) };
+            (part, demand, size)
         };
-        let ready_at = now.at.after(DurationMs(wait_ms));
-        for shard in e.shards.iter() {
-            if is_excused(e.reason) {
-                *work.excused.get_or_default(shard) += 1;
+        let parts: Vec<_> = work.parts().filter(|_| !work.is_paused).map(describe).collect();
+        self.queue.set_parts(id, &parts);
+    }
+
+    /// Queues the shards of a new stage for their first attempt.
+    pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
+        self.update(id, job, |work| shards.iter().for_each(|run| work.add(*run, origin)));
+    }
+
+    /// Queues `all` shards of a job's first stage, except the tasks that it has taken over from an earlier job.
+    pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
+        self.update(id, job, |work| {
+            work.add(all, origin);
+            job.reused.tasks.0.iter().for_each(|run| work.finish(job, *run));
+        });
+    }
+
+    /// Queues shards whose results were recalled.
+    pub(crate) fn recall(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
+        self.update(id, job, |work| {
+            for run in &shards.0 {
+                let stages = job.stages[usize::from(job.stage_number_of(run.first))..].iter();
+                for stage in stages.take_while(|stage| stage.shards.first <= run.last) {
+                    let first = run.first.max(stage.shards.first);
+                    let last = run.last.min(stage.shards.last);
+                    work.recall(job, Run { first, last }, origin);
+                }
             }
-            if e.reason == RequeueReason::Moved {
-                work.histories.get_or_default(shard).move_count += 1;
-            }
-            let retry = work.retries.get_or_default(shard);
-            match e.reason {
-                // A lost agent may have the shard again when it returns.
-                RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
-                RequeueReason::OutOfMemory | RequeueReason::Underestimated | RequeueReason::HandedBack => {}
-                reason if reason.is_planned_stop() => work.histories.get_or_default(shard).stop_count += 1,
-                _ => remember(&mut retry.avoid, agent),
-            }
-            if e.reason == RequeueReason::Crashed {
-                remember(&mut retry.crashed, agent);
-            }
-            retry.overruns += u32::from(e.reason == RequeueReason::Expired);
-            retry.full_disk_count += AttemptNumber::from(e.reason == RequeueReason::DiskFull);
-            retry.attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
-            retry.ready_at = ready_at;
-            retry.origin = now.index;
-            retry.pending = true;
-            self.backoff.set_member((ready_at, e.job, shard), !work.is_paused);
+        });
+    }
+
+    /// Queues the shards whose backoff is over at `now`.
+    ///
+    /// Backoffs end one by one in their own order, so the state does not depend on when or how often this is called.
+    pub(crate) fn end_backoffs(&mut self, jobs: &Jobs, now: Timestamp) {
+        while let Some(&(at, id)) = self.backoffs.first_key().filter(|(at, _)| *at <= now) {
+            let job = &jobs[id];
+            self.update(id, job, |work| work.end_backoff(job, at));
         }
     }
 
-    /// Records that a lease that was revoked as lost had in fact ended in a crash of its agent.
-    pub(crate) fn record_late_crash(&mut self, agent: AgentId, lease: LeaseId) {
-        let retry = self.work_mut(lease.job).retries.get_mut(&lease.shard).expect("the retry lists the lease as lost");
-        retry.lost.retain(|lost| *lost != (agent, lease.attempt));
-        remember(&mut retry.crashed, agent);
+    /// Notes that a task has to be cancelled, unless it has its row.
+    pub(crate) fn request_cancellation(&mut self, id: JobId, task: ShardIndex, request: EventIndex) {
+        if self.work(id).is_some_and(|work| *work.state(task) != ShardState::Done) {
+            self.cancellations.get_or_insert_with((id, task), || request);
+        }
     }
 
-    /// Marks requeued shards as done without a result, and reports the events that requeued them.
-    pub(crate) fn skip(&mut self, job: JobId, shards: &Runs, mut because: impl FnMut(EventIndex)) {
-        let work = self.work.get_mut(&job).expect("only shards of open jobs are skipped");
-        for shard in shards.iter() {
-            let retry = work.retries.remove(&shard).expect("a skipped shard has just been requeued");
-            self.backoff.remove(&(retry.ready_at, job, shard));
-            self.speculation.forget_shard(job, shard);
-            because(retry.origin);
+    /// Marks tasks that have their row, or shards that are given up, as done.
+    pub(crate) fn finish(&mut self, id: JobId, job: &Job, shards: Run) {
+        let requests = self.cancellations.range_from(&(id, shards.first)).map(|(key, _)| *key);
+        for key in Vec::from_iter(requests.take_while(|key| *key <= (id, shards.last))) {
+            self.cancellations.remove(&key);
         }
-        work.accepted.insert_all(shards);
+        self.update(id, job, |work| work.finish(job, shards));
     }
 
     /// Adopts a job's priority and whether it is paused or starved. Such a job keeps its leases and gets no new ones.
-    pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &crate::cluster::Cluster) {
-        let Some(work) = self.work.get_mut(&id) else { return };
-        let is_paused = job.paused.is_some() || job.is_starved || job.concurrency_room() == Some(0);
-        work.priority = job.submitted.priority;
-        if core::mem::replace(&mut work.is_paused, is_paused) == is_paused {
+    pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
+        let Some(work) = self.work.get(&id) else { return };
+        self.queue.set_priority(id, job.submitted.priority);
+        let is_paused = job.paused.is_some() || job.is_starved() || job.concurrency_room() == Some(0);
+        if work.is_paused == is_paused {
             return;
         }
-        for (shard, retry) in work.pending_retries() {
-            self.backoff.set_member((retry.ready_at, id, shard), !is_paused);
-        }
+        self.update(id, job, |work| work.is_paused = is_paused);
         if is_paused {
-            self.fair_share.remove(work.queue(), id);
             self.speculation.unwatch_job(id);
         } else {
-            self.enqueue(id);
             self.watch_stragglers(id, job, None, cluster);
         }
     }
 
     /// Stops or resumes giving new shards to a project, for its quota of running shards.
     pub(crate) fn set_throttled(&mut self, project: ProjectId, is_throttled: bool) {
-        self.fair_share.set_throttled(project, is_throttled, self.shapes.len());
+        self.queue.set_throttled(project, is_throttled);
     }
 
     /// Charges `work`, in micro-credits, to the fair shares of a job, its owner and its project.
     pub(crate) fn charge(&mut self, id: JobId, work: u128, project_weight: u16) {
-        let job = self.work.get(&id).expect("only shards of open jobs are assigned");
-        self.fair_share.charge(job.queue(), (id, job.priority), project_weight, work, self.shapes.len());
+        self.queue.charge(id, work, project_weight);
     }
 
-    /// Drops a finished job's queues. Its leases remain until they are revoked.
+    /// Drops a finished job's shards. Its leases remain until they are revoked.
     pub(crate) fn remove_job(&mut self, id: JobId) {
         let Some(work) = self.work.remove(&id) else { return };
-        self.shapes.release(work.shape);
-        self.fair_share.forget(work.queue(), id);
-        self.speculation.forget_job(id);
-        self.locality.forget_job(id);
-        self.tasks.forget_job(id);
-        self.attempts.read_meter(id, Default::default(), None);
-        for (shard, retry) in work.pending_retries() {
-            self.backoff.remove(&(retry.ready_at, id, shard));
+        self.queue.remove_job(id);
+        if let Some(at) = work.next_backoff_end() {
+            self.backoffs.remove(&(at, id));
         }
+        self.rerunning.remove(&id);
+        self.cancellations.take_of(id);
+        self.speculation.unwatch_job(id);
+        self.locality.forget_job(id);
+        self.exclusions.forget_job(id);
+        self.attempts.read_meter(id, Default::default(), None);
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());
-    }
-
-    fn work_mut(&mut self, id: JobId) -> &mut JobWork {
-        self.work.get_mut(&id).expect("the job is open and admitted")
     }
 }

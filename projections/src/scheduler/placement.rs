@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of agents with cached inputs that are considered for a shard.
+/// Maximum number of agents with cached inputs that are considered for a shard. They only add to the candidates.
 const CACHE_HOLDERS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
@@ -26,7 +26,7 @@ const REGION_PENALTY_PERMILLE: u64 = 100;
 pub(super) struct Locality {
     /// The agents that have run a shard with each shared input.
     holders: CowMap<(Digest, AgentId), ()>,
-    /// The same by agent, with those that were used recently in the second half.
+    /// The shared inputs of each agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each open job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
@@ -94,7 +94,7 @@ impl Scheduler {
     ) -> Option<AgentId> {
         let workers = &self.workers;
         let mut candidates = workers.best_of_each_class(demand, &is_eligible);
-        let holders = self.locality.cache_holders(job, shard).take(CACHE_HOLDERS_SEEN_MAX);
+        let holders = self.locality.cache_holders(job, shard).take(self.search_limit(CACHE_HOLDERS_SEEN_MAX));
         let holders =
             holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));

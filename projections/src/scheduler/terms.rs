@@ -94,8 +94,8 @@ impl Scheduler {
         // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
         // its own spot checks until they expire.
         let assumed_ms = |job: &Job, shard: ShardIndex| {
-            if job.metering.is_some() {
-                return job.task_times.typical().0;
+            if let Some(tasks) = job.tasks() {
+                return tasks.times.typical().0;
             }
             let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
             self.expected_ns(job, agent, cost_ns).max(cost_ns) / 1_000_000
@@ -170,13 +170,13 @@ impl Scheduler {
         cluster: &Cluster,
         at: Timestamp,
     ) {
-        let (Some(grant), Some(metering), Some(limit)) =
-            (self.leases.find(agent, status.lease), job.metering, job.time_limit(status.lease.shard))
+        let (Some(grant), Some(tasks), Some(limit)) =
+            (self.leases.find(agent, status.lease), job.tasks(), job.time_limit(status.lease.shard))
         else {
             return;
         };
         let time = match status.phase {
-            Phase::Running => DurationMs(limit.0 + metering.grace_period.0 + TASK_TRANSFERS_MS),
+            Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
             // Giving up on a delivery would cost as much time again as the attempt has taken.
             _ => TASK_PHASE.max(at.since(grant.assigned_at)),
         };

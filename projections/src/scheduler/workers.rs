@@ -1,22 +1,50 @@
 //! All agents as the scheduler sees them, indexed by class and by their rank among those with room.
 
-use super::AgentClass;
 use super::worker::{Rank, Worker};
+use super::{AgentClass, Room};
 use crate::cluster::Now;
-use crate::collections::{CowMap, Interner};
-use crate::demand::Demand;
+use crate::collections::{Bound, CowMap, Interner};
+use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+use core::cell::RefCell;
 use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
 const PROVIDER_CLASSES_MAX: usize = 256;
-/// Maximum number of agents per class that are considered for being kept free for a shard.
-const WITHHELD_SEEN_MAX: usize = 256;
+
+/// What an agent with room has free and what it has in all, or a bound on that for several agents.
+#[derive(Clone, Copy, Debug)]
+struct Vacancy {
+    free_max: Resources,
+    capacity_min: Resources,
+    capacity_max: Resources,
+}
+
+impl Bound<(Resources, Resources)> for Vacancy {
+    fn of(&(free, capacity): &(Resources, Resources)) -> Vacancy {
+        Vacancy { free_max: free, capacity_min: capacity, capacity_max: capacity }
+    }
+
+    fn merge(self, other: Vacancy) -> Vacancy {
+        Vacancy {
+            free_max: self.free_max.at_least(other.free_max),
+            capacity_min: self.capacity_min.at_most(other.capacity_min),
+            capacity_max: self.capacity_max.at_least(other.capacity_max),
+        }
+    }
+}
+
+impl Vacancy {
+    /// Returns whether the agents are all large enough for one of these sizes.
+    fn suits_any(&self, sizes: &[Resources]) -> bool {
+        sizes.iter().any(|size| self.capacity_min.covers(*size))
+    }
+}
 
 /// The capacity of all agents.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
@@ -25,9 +53,9 @@ pub struct Workers {
     classes: Interner<AgentClass>,
     /// The number of each provider's agents in each class.
     provider_classes: CowMap<(ProviderId, u32), u32>,
-    /// Agents with room, by class and rank. One with GPUs in use is listed under the class that has only its free GPUs,
-    /// so that no search has to skip agents whose GPUs are taken.
-    ready: CowMap<(u32, Rank), ()>,
+    /// The free resources and the capacity of the agents with room, by class and rank. An agent with GPUs in use is listed
+    /// under the class that has only its free GPUs, so that no search has to skip agents whose GPUs are taken.
+    ready: CowMap<(u32, Rank), (Resources, Resources), Vacancy>,
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
     /// Disconnected agents that still hold leases.
@@ -98,35 +126,75 @@ impl Workers {
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
         let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !demand.excludes(*id) && is_eligible(*id);
-        self.ready_classes(demand, u32::MAX)
-            .filter_map(|class| self.ready.of(class).map(|(rank, ())| *rank).find(fits))
-            .collect()
+        let size = demand.resources();
+        let best_of = |class| self.search(class, |vacancy| vacancy.free_max.covers(size)).find(fits);
+        self.ready_classes(demand, u32::MAX).filter_map(best_of).collect()
     }
 
-    /// Adds to `withheld` the eligible agents that are closest to having room for `count` shards that do not fit now.
+    /// Returns the agents with room in one class whose vacancy `may_match`, best first.
+    fn search(&self, class: u32, may_match: impl Fn(&Vacancy) -> bool + Copy) -> impl Iterator<Item = Rank> {
+        let ranks = (class, Rank::default())..=(class, (u8::MAX, u32::MAX, AgentId(u64::MAX)));
+        self.ready.search(ranks, may_match).map(|((_, rank), _)| *rank)
+    }
+
+    /// Returns whether an agent with room is in a class that could run this shape, now or once its GPUs are free.
+    pub(crate) fn any_ready_for(&self, shape: &Demand) -> bool {
+        self.ready_classes(shape, 1).next().is_some()
+    }
+
+    /// Returns the sizes of one shape for which an agent has room now, or for which one could be withheld.
     ///
-    /// Without new reservations they only get emptier, so later batches choose the same ones until the shards fit.
-    pub(crate) fn withhold(
+    /// `blocked` has the sizes for which agents are withheld already. No agent that could run one of those is withheld
+    /// for later work of the same shape, which has to wait until it is first in line.
+    pub(crate) fn room(&self, shape: &Demand, withheld: &BTreeSet<AgentId>, blocked: &[Resources]) -> Room {
+        let room = RefCell::new(Room::default());
+        let offer =
+            |vacancy: &Vacancy| if vacancy.suits_any(blocked) { vacancy.free_max } else { vacancy.capacity_max };
+        let adds_room = |vacancy: &Vacancy| !room.borrow().fits(offer(vacancy));
+        for (.., id) in self.ready_classes(shape, 1).flat_map(|class| self.search(class, adds_room)) {
+            let worker = &self[id];
+            if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
+                continue;
+            }
+            if !withheld.contains(&id) {
+                room.borrow_mut().add(offer(&Vacancy::of(&(worker.free(), worker.capacity))));
+            } else if shape.sharing == Sharing::Prefetched {
+                let per_core = worker.capacity.divided_by(worker.capacity.cores.into());
+                room.borrow_mut().add(per_core.at_most(worker.free()));
+            }
+        }
+        room.into_inner()
+    }
+
+    /// Returns the eligible agents that are closest to having room for `count` shards that do not fit now.
+    ///
+    /// Without new reservations they only get emptier, so later batches choose the same ones until the shards fit. The
+    /// choice is among the best `seen_max` eligible agents of each class. For `blocked`, see [`Workers::room`].
+    pub(crate) fn closest_to_room(
         &self,
-        withheld: &mut BTreeSet<AgentId>,
         demand: &Demand,
         mut count: u64,
+        blocked: &[Resources],
+        seen_max: usize,
         is_eligible: impl Fn(AgentId) -> bool,
-    ) {
-        let classes = self.ready_classes(demand, 1);
-        let seen = classes.flat_map(|class| self.ready.of(class).take(WITHHELD_SEEN_MAX)).map(|((.., id), ())| *id);
-        let seen = seen.filter(|id| self[*id].lease_room(demand.consent.is_some()) > 0);
-        let mut agents: Vec<AgentId> =
-            seen.filter(|id| !withheld.contains(id) && self.meets(*id, demand) && is_eligible(*id)).collect();
-        agents.sort_unstable_by_key(|id| (self[*id].reserved, *id));
-        for id in agents {
+    ) -> Vec<AgentId> {
+        let size = demand.resources();
+        let is_large_enough = |vacancy: &Vacancy| vacancy.capacity_max.covers(size) && !vacancy.suits_any(blocked);
+        let is_suitable = |id: &AgentId| {
+            self[*id].lease_room(demand.consent.is_some()) > 0 && !demand.excludes(*id) && is_eligible(*id)
+        };
+        let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
+        let mut agents: Vec<AgentId> = self.ready_classes(demand, 1).flat_map(best_of).collect();
+        agents.sort_by_cached_key(|id| (self[*id].reserved, *id));
+        agents.retain(|id| {
             if count == 0 {
-                break;
+                return false;
             }
-            let each = self[id].reservation_for(demand).at_least(demand.resources());
-            count = count.saturating_sub(self[id].capacity.count_of(each).into());
-            withheld.insert(id);
-        }
+            let each = self[*id].reservation_for(demand).at_least(size);
+            count = count.saturating_sub(self[*id].capacity.count_of(each).into());
+            true
+        });
+        agents
     }
 
     /// Identifies an agent's region by its first class. Returns `None` while all agents are in one region.
@@ -211,7 +279,10 @@ impl Workers {
     }
 
     pub(crate) fn observe(&mut self, seen: &Observation) {
-        self.update(seen.agent, |worker| (worker.link, worker.load_permille) = (seen.link, seen.load_permille));
+        self.update(seen.agent, |worker| {
+            worker.link = seen.link;
+            worker.load_permille = seen.load_permille;
+        });
     }
 
     /// Adopts what follows from an agent's trust level.
@@ -231,6 +302,7 @@ impl Workers {
         let old_ready = worker.ready;
         let old_class = worker.class;
         let old_gpus = worker.reserved.gpus;
+        let old_resources = (worker.reserved, worker.capacity);
         change(worker);
         let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
         worker.window = worker.window.min(lease_limit).min(worker.window_max());
@@ -238,7 +310,10 @@ impl Workers {
             self.in_grace.set_member(id, !was_in_grace);
         }
         let rank = (worker.free_leases() > 0).then(|| worker.compute_rank(id));
-        if (rank, worker.class, worker.reserved.gpus) == (old_ready.map(|(_, rank)| rank), old_class, old_gpus) {
+        if rank == old_ready.map(|(_, rank)| rank)
+            && worker.class == old_class
+            && (worker.reserved, worker.capacity) == old_resources
+        {
             return;
         }
         // An agent's own class is referenced by the agent, and a class with fewer GPUs by its entry in `ready`.
@@ -255,7 +330,7 @@ impl Workers {
                 self.ready_counts.resize(self.classes.len() as usize, 0);
             }
             worker.ready = Some((class, rank));
-            self.ready.insert((class, rank), ());
+            self.ready.insert((class, rank), (worker.free(), worker.capacity));
             self.ready_counts[class as usize] += 1;
         }
     }

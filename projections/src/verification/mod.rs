@@ -184,7 +184,7 @@ impl Verification {
         checks.provider_count = provider_count;
         checks.is_unconfirmed = is_unconfirmed;
         // Checks elsewhere say nothing about a kind whose results may legitimately differ.
-        if job.is_reproducible || checks.confirmed_count + checks.missed_count > 0 {
+        if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;
         }
         self.remove_job(id);

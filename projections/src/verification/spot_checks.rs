@@ -147,13 +147,10 @@ impl SpotChecks {
         disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
     }
 
-    /// Returns checks that are ready to be assigned: the `count` oldest, and as many from a random one onwards, so that a
-    /// job whose agents are all busy does not block the rest. The list may have duplicates.
-    pub(crate) fn ready(&self, at: Timestamp, count: usize, random: Random) -> Vec<(JobId, ShardIndex)> {
-        let is_ready = |(ready_at, ..): &&(Timestamp, JobId, ShardIndex)| *ready_at <= at;
-        let oldest = self.waiting.keys().take_while(is_ready).take(count);
-        let others = self.waiting.keys_from_random(random).take_while(is_ready).take(count);
-        oldest.chain(others).map(|(_, job, shard)| (*job, *shard)).collect()
+    /// Returns a [sample](CowMap::sample) of the checks that are ready to be assigned, and whether it leaves any out.
+    pub(crate) fn ready(&self, at: Timestamp, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
+        let (sample, is_partial) = self.waiting.sample(&(at, JobId(u64::MAX), 0), count, random);
+        (sample.into_iter().map(|((_, job, shard), ())| (job, shard)).collect(), is_partial)
     }
 
     /// Returns the next time after `at` at which a check becomes ready.

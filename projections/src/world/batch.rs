@@ -76,7 +76,7 @@ pub(crate) struct BatchContext {
     pub metadata: EventMetadata,
     /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
     pub has_backlog: bool,
-    /// When the last decisions stop waiting for an absent agent. Like `has_backlog`, it only wakes the leader.
+    /// When a search of the last batch wants to be repeated. Like `has_backlog`, it only wakes the leader.
     pub wait_ends_at: Option<Timestamp>,
 
     /// Results that have no outcome yet, as agent and chain position, in order of arrival.

@@ -7,5 +7,6 @@ mod export;
 mod harness;
 mod placement;
 mod properties;
+mod queue;
 mod script;
 mod scripts;

@@ -20,7 +20,7 @@ impl Invariant for NoSuccessLost {
                 let _ = self.0.apply(&batch.batch);
                 self.0.jobs.iter().try_for_each(|(id, tasks)| {
                     let found =
-                        world.jobs.get(*id).filter(|job| job.shard_count > 0).map(|job| job.succeeded_task_count);
+                        world.jobs.get(*id).filter(|job| job.shard_count > 0).map(|job| job.task_counts().succeeded);
                     let expected = tasks.with(End::Succeeded).count() as u64;
                     ensure(found.is_none_or(|found| found == expected), || {
                         format!("{id} has {found:?} tasks that succeeded; expected {expected}")

@@ -19,7 +19,7 @@ impl Invariant for OneOutcomePerTask {
         for (id, tasks, job) in self.0.jobs.iter().filter_map(|(id, tasks)| Some((id, tasks, world.jobs.get(*id)?))) {
             let [succeeded, expected @ ..] =
                 [End::Succeeded, End::Failed, End::Cancelled].map(|end| tasks.with(end).count() as u64);
-            let found = [job.failed_task_count, job.cancelled_task_count];
+            let found = [job.task_counts().failed, job.task_counts().cancelled];
             ensure(found == expected, || {
                 format!("{id} has {found:?} failed and cancelled tasks; expected {expected:?}")
             })?;

@@ -52,6 +52,7 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         at: Timestamp(event),
         agent: forge_event::AgentId(1),
         attempt: 1,
+        number: 1,
         has_succeeded,
         outcome: RowOutcome::Result([7].into()),
     });

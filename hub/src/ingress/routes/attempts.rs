@@ -142,8 +142,11 @@ impl Attempts {
                         }
                     }
                     if let Some((_, attempt)) = self.attempt(shard, e.attempt).filter(|_| e.reason.follows_result()) {
-                        let outcome =
-                            if e.reason.is_planned_stop() { AttemptOutcome::Revoked } else { AttemptOutcome::Failed };
+                        let outcome = if e.reason.ending().blame == forge_event::Blame::Nobody {
+                            AttemptOutcome::Revoked
+                        } else {
+                            AttemptOutcome::Failed
+                        };
                         attempt.outcome = Some(outcome);
                         attempt.reason = Some(e.reason.name().into());
                     }

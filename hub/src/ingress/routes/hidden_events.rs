@@ -95,6 +95,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::JobCancelled(_)
         | Event::JobRetired(_)
         | Event::RetentionChanged(_)
+        | Event::SearchesLimited(_)
         | Event::ShardRequeued(_)
         | Event::ShardAbandoned(_)
         | Event::AgentExcluded(_)
@@ -118,5 +119,5 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentRemoved(_)
         | Event::TrustLevelRequested(_) => return false,
     };
-    world.jobs.get(job).is_some_and(|job| job.ended.is_none() && job.is_verifiable)
+    world.jobs.get(job).is_some_and(|job| job.ended.is_none() && job.is_verifiable())
 }

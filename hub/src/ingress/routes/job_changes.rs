@@ -57,7 +57,7 @@ pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     apply(&request, &id, &body, requests::reason(&body)?, |job| {
-        Ok(Vec::from_iter(job.accepts_tasks.then_some(JobChange::Closed)))
+        Ok(Vec::from_iter(job.accepts_tasks().then_some(JobChange::Closed)))
     })
     .await
 }
@@ -130,7 +130,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let Retry { request: mut again, is_failed_only } =
-            change::retry(&body, job, &known.submitted, known.tasks.is_some().then_some(known.succeeded_task_count))
+            change::retry(&body, job, &known.submitted, known.has_tasks().then_some(known.task_counts().succeeded))
                 .map_err(Problem::fields)?;
         if let Some(env) = &env {
             again["spec"]["env"] = env.clone();

@@ -29,7 +29,7 @@ pub async fn of(request: &ApiRequest, id: JobId, retry: &JobSubmitted) -> Result
     };
     let (_, job) = read()?;
     let total = job.shard_count;
-    let succeeded = job.succeeded_task_count;
+    let succeeded = job.task_counts().succeeded;
     if succeeded == 0 {
         return Ok(None);
     }
@@ -104,6 +104,7 @@ mod tests {
                 at: Timestamp(0),
                 agent: AgentId(3),
                 attempt: 1,
+                number: 1,
                 has_succeeded: state == 's',
                 outcome: RowOutcome::Result([].into()),
             })

@@ -17,7 +17,7 @@ use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::adapter::{
-    Adapter, Blobs, ExecutionPolicy, Fault, JobProgress, Plan as FirstStage, PlanHints, Reliance, SpecFault,
+    Adapter, Blobs, Fault, JobProgress, Plan as FirstStage, PlanHints, Reliance, SpecFault,
 };
 use forge_projections::demand::Demand;
 use forge_projections::ledger::{Account, Price};
@@ -124,7 +124,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let ExecutionPolicy { consent, metering, .. } = adapter.policy(&fact.spec);
+    let (consent, metering) = adapter.policy(&fact.spec).tasks.map(|tasks| (tasks.consent, tasks.metering)).unzip();
     let demand = world.demand_of(fact, consent).for_stage(adapter.shard_resources(&fact.spec, plan), units);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);

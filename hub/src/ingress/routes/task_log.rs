@@ -95,8 +95,7 @@ fn find(
 ) -> Result<Found, Problem> {
     let (job, known) = request.job(world, id)?;
     // A client may start to follow a task before its job has been planned.
-    let exists =
-        |task: &u32| known.tasks.is_some() && (known.stages.is_empty() || u64::from(*task) < known.shard_count);
+    let exists = |task: &u32| known.has_tasks() && (known.stages.is_empty() || u64::from(*task) < known.shard_count);
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
     let first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(first));

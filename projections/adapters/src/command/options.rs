@@ -101,9 +101,14 @@ impl TaskOptions {
             software: Vec::from_iter(
                 self.software().map(|(format, software)| format.capability(&software.architecture)),
             ),
-            consent: Some(Consent { network, secrets: self.secrets.clone(), volumes: self.volumes.clone() }),
-            metering: Some(Metering { time_limit, grace_period }),
-            tasks: Some(TaskPolicy { retries, max_failures, max_memory_bytes: max_memory, batch_size_max }),
+            tasks: Some(TaskPolicy {
+                consent: Consent { network, secrets: self.secrets.clone(), volumes: self.volumes.clone() },
+                metering: Metering { time_limit, grace_period },
+                retries,
+                max_failures,
+                max_memory_bytes: max_memory,
+                batch_size_max,
+            }),
         }
     }
 

@@ -115,7 +115,7 @@ fn failed_call_is_split_from_the_earlier_ones_of_its_batch() {
 fn policy_requires_the_interpreter_and_allows_the_time_limit_for_each_call() {
     let policy = |settings: Value| {
         let policy = Python.policy(&Job::plan(1, &settings).spec);
-        (policy.software.join(" "), policy.metering.expect("a job with tasks").time_limit)
+        (policy.software.join(" "), policy.tasks.expect("a job with tasks").metering.time_limit)
     };
     assert_eq!(policy(json!({"time_limit": "2s", "batch_size": 7})), ("python-3.10".into(), DurationMs(2_000)));
     assert_eq!(

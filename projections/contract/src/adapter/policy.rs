@@ -24,11 +24,7 @@ pub struct ExecutionPolicy {
     pub allows_speculation: bool,
     /// The software that an agent must have, in ascending order.
     pub software: Vec<String>,
-    /// Set if the shards run the client's own code.
-    pub consent: Option<Consent>,
-    /// Set if they are paid by the time that they take, and not by a cost model.
-    pub metering: Option<Metering>,
-    /// Set if the kind has a [`TaskAdapter`](super::TaskAdapter).
+    /// Set if the shards run the client's own code. The kind then has a [`TaskAdapter`](super::TaskAdapter).
     pub tasks: Option<TaskPolicy>,
 }
 
@@ -38,8 +34,7 @@ impl ExecutionPolicy {
         reproducibility: Reproducibility::BitExact,
         allows_speculation: true,
         software: Vec::new(),
-        consent: None,
-        metering: None,
+
         tasks: None,
     };
 
@@ -59,7 +54,7 @@ pub struct Consent {
     pub network: bool,
     /// The names of the secrets that the owner has to provide.
     pub secrets: Vec<String>,
-    /// The same for volumes, with `:rw` after those that have to be writable.
+    /// The volumes that the owner has to provide, with `:rw` after those that have to be writable.
     pub volumes: Vec<String>,
 }
 
@@ -67,16 +62,18 @@ pub struct Consent {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Metering {
     pub time_limit: DurationMs,
-    /// The time that it gets on top of that, between SIGTERM and SIGKILL.
+    /// The time that a task gets on top of its limit, between SIGTERM and SIGKILL.
     pub grace_period: DurationMs,
 }
 
-/// When a task's outcome is final.
+/// Where a task may run, for how long, and when its outcome is final.
 ///
 /// Each task fails alone and leaves a row, and its job keeps what it wrote however the job
 /// ends.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskPolicy {
+    pub consent: Consent,
+    pub metering: Metering,
     /// How often a task that failed is run again.
     pub retries: u16,
     /// The job stops once this many tasks have failed. At least 1.

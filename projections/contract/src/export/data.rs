@@ -217,6 +217,7 @@ event_data! { |e, cx|
     }
     JobCancelled "job.cancelled" { reason: Option<String> }
     JobRetired "job.retired" { job: String }
+    SearchesLimited "searches.limited" { limit: u16, }
     RetentionChanged "retention.changed" {
         retire_after_ms: Option<u64> = e.retire_after.map(|delay| delay.0),
         period_changed: bool = e.period.is_some(),

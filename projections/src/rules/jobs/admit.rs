@@ -69,7 +69,11 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
         e.allow_wait,
     )?;
-    check_schedulable(world, &world.demand_of(e, adapter.policy(&e.spec).consent), e.allow_wait)
+    check_schedulable(
+        world,
+        &world.demand_of(e, adapter.policy(&e.spec).tasks.map(|tasks| tasks.consent)),
+        e.allow_wait,
+    )
 }
 
 pub fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
@@ -339,7 +343,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
         Rejection::internal("a stage's shards must follow those of the previous stage")
     })?;
     let last_listed = job.submitted.reuses.as_ref().map_or(&job.reused.tasks, |reuse| &reuse.pending).0.last();
-    ensure((job.tasks.is_none() || e.last) && last_listed.is_none_or(|run| run.last <= last), || {
+    ensure((!job.has_tasks() || e.last) && last_listed.is_none_or(|run| run.last <= last), || {
         Rejection::internal("a job with tasks must have one stage, which includes all pending and reused tasks")
     })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {

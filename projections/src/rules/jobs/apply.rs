@@ -23,7 +23,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {
-    let was_open = world.jobs[e.job].accepts_tasks;
+    let was_open = world.jobs[e.job].accepts_tasks();
     world.jobs.change(e, world.batch.index);
     if was_open {
         world.jobs.conclude_tasks(e.job, world.batch.index);
@@ -55,8 +55,8 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let project = job.project();
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
-    let mut demand = world.demand_of(&job.submitted, job.consent.clone());
-    demand.required.software.extend_from_slice(&job.builds);
+    let mut demand = world.demand_of(&job.submitted, job.tasks().map(|tasks| tasks.policy.consent.clone()));
+    demand.required.software.extend_from_slice(job.builds());
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
@@ -190,7 +190,7 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     }
     world.aggregation.partial_shards_mut().remove_job(id);
     world.ledger.remove_job(id);
-    let keeps_outputs = state == JobState::Succeeded || world.jobs[id].tasks.is_some();
+    let keeps_outputs = state == JobState::Succeeded || world.jobs[id].has_tasks();
     world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
     world.scheduler.remove_job(id);
     crate::rules::agents::job_finished(world, id);

@@ -33,14 +33,14 @@ impl<'w> Escrow<'w> {
     /// Returns `None` unless the job is open, and is metered, and has a plan and a price.
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
         let job = world.jobs.open(id)?;
-        job.metering?;
+        let times = job.tasks()?.times;
         let price = world.ledger.price_of(job)?;
         let meter = world.scheduler.attempts().meter(id);
         let work = world.scheduler.work(id);
-        let new = work.and_then(|work| work.unassigned.first()).map(|run| run.next);
-        let next = new.or_else(|| work?.pending_retries().next().map(|(task, _)| task)).unwrap_or(0);
+        let new = work.and_then(|work| work.untouched().next()).map(|run| run.first);
+        let next = new.or_else(|| work?.requeued().next()).unwrap_or(0);
         let limit = job.time_limit(next)?;
-        let time = if job.task_times.are_short() { job.task_times.typical() } else { UNOBSERVED_TIME_MAX };
+        let time = if times.are_short() { times.typical() } else { UNOBSERVED_TIME_MAX };
         let per_task = price.of_task(job.demand(next).resources().cores, time.min(limit)).0;
         Some(Escrow {
             world,

@@ -86,7 +86,7 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 pub fn refresh(world: &mut World, project: ProjectId) {
     let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
     // It may have been waiting for what other jobs would give back.
-    world.batch.metered.extend(world.jobs.first_unfunded(project).filter(|job| world.jobs[*job].is_starved));
+    world.batch.metered.extend(world.jobs.first_unfunded(project).filter(|job| world.jobs[*job].is_starved()));
     let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
     world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
 }
@@ -119,7 +119,7 @@ pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let project = job.project();
     let is_admitted = job.hold.is_some();
     world.tenants.spend(project, e.amount, now);
-    let price = match job.metering {
+    let price = match job.tasks() {
         Some(_) if is_admitted => {
             world.batch.because(job.updated);
             return world.jobs.adjust_hold(e.job, e.amount.0.cast_signed());

@@ -46,7 +46,7 @@ pub fn retired(world: &mut World, id: JobId) {
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {
-        world.batch.retired_changes.extend(job.tasks.map(|_| RetiredChange::RemoveJob(id)));
+        world.batch.retired_changes.extend(job.tasks().map(|_| RetiredChange::RemoveJob(id)));
         return world.batch.because(deleted);
     }
     world.batch.because(job.ended);

@@ -80,7 +80,7 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
     let first = roles.next().flatten();
     // The escrow of a finished job is released when the hub revokes its last lease.
-    let is_being_stopped = world.jobs.get(e.job).is_some_and(|job| job.ended.is_some() && job.metering.is_some());
+    let is_being_stopped = world.jobs.get(e.job).is_some_and(|job| job.ended.is_some() && job.has_tasks());
     ensure(first.is_some() && !is_being_stopped && roles.all(|role| role == first), || {
         Rejection::internal("a failure must refer to live leases of the agent that have the same role")
     })

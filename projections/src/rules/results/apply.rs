@@ -50,7 +50,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     };
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
     let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
-    match finished.as_ref().filter(|_| world.jobs[e.job].metering.is_some()) {
+    match &finished {
         Some(finished) => metering::bill_results(world, end, &finished.outcomes),
         None => payments::bill(world, e),
     }
@@ -74,7 +74,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
         advance(world, e.job, Progress::Accepted { turnaround_ms }, count);
         add_evidence(world, e.job);
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
-        if world.jobs[e.job].is_verifiable {
+        if world.jobs[e.job].is_verifiable() {
             world.verification.trust_mut().record_success(e.agent);
         }
     }
@@ -118,7 +118,6 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
         world.batch.because(world.aggregation.chains_mut().void(agent, position));
         world.batch.voided.insert((agent, lease), world.batch.index);
     }
-    world.scheduler.unaccept(e.job, &e.shards);
     advance(world, e.job, Progress::Voided, e.shards.count());
     add_evidence(world, e.job);
     agent

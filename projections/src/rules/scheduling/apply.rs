@@ -1,13 +1,15 @@
 //! How events about leases affect the subsystems.
 
 use super::assign::terms;
+use super::retry::candidates;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
 use crate::rules::verification::{outsiders, trust};
 use crate::rules::{blobs, metering, results, tasks};
-use crate::scheduler::LeaseEnd;
+use crate::scheduler::{AVOID_COUNT_MAX, History, LeaseEnd, ShardState};
 use crate::world::{EndedLease, World};
+use alloc::vec::Vec;
 use forge_event::*;
 
 /// How much of an attempt's log a failure keeps.
@@ -26,6 +28,8 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
     // A shard that keeps several slots from being used counts several times towards the fair share.
     let weight = world.scheduler.workers()[e.agent].slots_blocked_by(&job.demand(e.shards.0[0].first));
+    let work = u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
+    world.scheduler.charge(e.job, work, world.tenants[job.project()].weight);
     let mut because = |available: EventIndex| world.batch.because(available.max(freed_by));
     let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, &mut because);
     if !e.role.is_work() {
@@ -35,8 +39,6 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
             );
         }
     }
-    let work = u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
-    world.scheduler.charge(e.job, work, world.tenants[job.project()].weight);
     advance(world, e.job, Progress::Leased { is_first }, count);
 }
 
@@ -47,13 +49,9 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
-    let is_failure = !matches!(reason, RequeueReason::HandedBack | RequeueReason::Underestimated)
-        && !reason.is_planned_stop()
-        && !is_withdrawn;
-    // An agent is not to blame for leases that are revoked because their job has finished.
-    let blames_agent = is_failure && (reason != RequeueReason::Revoked || world.jobs[job].ended.is_none());
+    let is_failure = reason.is_failure() && !is_withdrawn;
     let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
-    match world.scheduler.fail(end, blames_agent, &world.jobs[job], &world.cluster, granted_by) {
+    match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, granted_by) {
         Some(shards) if shards.is_empty() => {}
         Some(shards) => {
             let requeue = ShardRequeued { job, shards, reason, attempt };
@@ -86,9 +84,9 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     let (cause, reason) = match e.reason {
-        // It was preempted, and leaves the task to another attempt.
+        // The attempt was preempted, and leaves the task to another attempt.
         RevokeReason::Raced if world.batch.lost_races.is_empty() => {
-            (Some(world.jobs[e.job].updated), RequeueReason::Preempted)
+            (Some(world.jobs[e.job].updated), RequeueReason::Raced)
         }
         RevokeReason::Raced => return lost_race(world, end),
         RevokeReason::Cancelled => (
@@ -98,11 +96,11 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
         RevokeReason::Unfunded => (Some(world.jobs[e.job].updated), RequeueReason::Unfunded),
         RevokeReason::Moved => (Some(world.jobs[e.job].updated), RequeueReason::Moved),
         RevokeReason::Lost => (world.agents[e.agent].lost.map(|lost| lost.index), RequeueReason::Revoked),
-        RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Revoked),
+        RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Disallowed),
+        RevokeReason::PreemptedTooOften => (Some(world.jobs[e.job].updated), RequeueReason::PreemptedTooOften),
     };
     world.batch.because(cause.expect("every revocation has a cause"));
-    // Otherwise a client could avoid paying by withdrawing its consent.
-    if e.reason != RevokeReason::Lost {
+    if reason.ending().payer == Payer::Client {
         metering::bill_stopped(world, end);
     }
     end_without_result(world, end, reason, None);
@@ -131,7 +129,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
     let reason = match e.code {
         FailureCode::AgentDiskFull => RequeueReason::DiskFull,
-        FailureCode::NotStartedInTime if world.jobs[e.job].metering.is_some() => RequeueReason::HandedBack,
+        FailureCode::NotStartedInTime if may_hand_back(world, e) => RequeueReason::HandedBack,
         _ if raise_reservation(world, e) => RequeueReason::Underestimated,
         _ => RequeueReason::Failed,
     };
@@ -143,6 +141,18 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
 }
 
+/// Returns whether an agent may hand these shards back. Beyond the limit, that counts as a failure to start them.
+fn may_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
+    let is_at_limit = |task| world.scheduler.history(e.job, task).has_reached(AttemptLimit::HandBacks);
+    world.jobs[e.job].has_tasks() && !e.shards.iter().any(is_at_limit)
+}
+
+/// Changes the history of a shard of an open job.
+pub fn amend_history<T>(world: &mut World, id: JobId, shard: ShardIndex, change: impl FnOnce(&mut History) -> T) -> T {
+    let job = &world.jobs[id];
+    world.scheduler.update(id, job, |work| work.amend(job, shard, change))
+}
+
 /// Doubles the resource that a shard of a built-in kind has run out of, and returns whether it could get more.
 fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     let resource: fn(&mut Resources) -> &mut u64 = match e.code {
@@ -152,16 +162,16 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     };
     let mut is_raised = false;
     for shard in e.shards.iter() {
-        let Some(work) = world.scheduler.work(e.job).filter(|_| world.jobs[e.job].tasks.is_none()) else { break };
+        let Some(work) = world.scheduler.work(e.job).filter(|_| !world.jobs[e.job].has_tasks()) else { break };
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
         let most =
             outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));
         let bytes = resource(&mut resources);
         // A spot check can outlive its result.
-        let is_queued = work.unassigned.iter().any(|run| (run.next..=run.last).contains(&shard));
-        if (1..most).contains(bytes) && !is_queued {
+        let is_recalled = *work.state(shard) == ShardState::Untouched;
+        if (1..most).contains(bytes) && !is_recalled {
             *bytes = bytes.saturating_mul(2).min(most);
-            world.scheduler.raise(e.job, shard, resources);
+            amend_history(world, e.job, shard, |history| history.raised = Some(resources));
             is_raised = true;
         }
     }
@@ -193,8 +203,17 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
         }
     }
     let now = world.now();
-    world.scheduler.requeue(e, agent, now);
-    if world.jobs[e.job].tasks.is_some() {
-        tasks::attempts::requeued(world, e, agent);
+    let job = &world.jobs[e.job];
+    // A task that all connected agents have failed goes back to them at once. A shard of a built-in kind would take its
+    // job down with it, so it gives other agents time to connect.
+    let mut connected: Option<Vec<AgentId>> = None;
+    if job.has_tasks() {
+        connected = Some(candidates(world, e.job, e.shards.0[0].first).take(AVOID_COUNT_MAX + 1).collect());
+        if e.reason.ending().blame == Blame::Agent {
+            world.scheduler.exclusions_mut().count_failure(e.job, agent);
+        }
     }
+    let has_alternative =
+        |failed: &[AgentId]| connected.as_ref().is_none_or(|agents| agents.iter().any(|id| !failed.contains(id)));
+    world.scheduler.update(e.job, job, |work| work.requeue(job, e, agent, has_alternative, now));
 }

@@ -3,24 +3,23 @@
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
 //! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance first.
 
-use super::apply::end_without_result;
-use super::retry::has_other_provider;
-use crate::scheduler::{LeaseEnd, Retry};
+use super::apply::{amend_history, end_without_result};
+use super::retry::uncorroborated;
+use crate::scheduler::LeaseEnd;
 use crate::world::{PendingFailure, World};
-use forge_event::*;
+use forge_event::{AgentId, AgentJoined, Failure, JobId, LeaseId, RequeueReason, Runs, ShardIndex};
 
 /// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
 pub fn reported(world: &mut World, e: &AgentJoined) {
     let agent = e.agent;
     let index = world.batch.index;
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
-        let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
+        let setbacks = &world.scheduler.history(job, shard).setbacks;
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.open(job).is_some();
-        let was_revoked = retry.is_some_and(|retry| retry.lost.contains(&(agent, attempt)));
+        let was_revoked = setbacks.lost.contains(&(agent, attempt));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
-        let is_guilty =
-            ran_alone && retry.is_some_and(|retry| retry.is_suspect() && is_witness(world, (job, shard), retry, agent));
-        if is_guilty && world.jobs[job].tasks.is_some() {
+        let is_guilty = ran_alone && setbacks.is_suspect() && witnesses(world, job, shard)(agent);
+        if is_guilty && world.jobs[job].has_tasks() {
             world.batch.crashing_tasks.push((agent, lease));
         } else if is_guilty {
             let failure = Failure::ShardCrashed(shard);
@@ -30,20 +29,19 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             let end = LeaseEnd { agent, job, attempt, shards: &Runs::one(shard), freed_by: index };
             end_without_result(world, end, RequeueReason::Crashed, None);
         } else if was_revoked {
-            world.scheduler.record_late_crash(agent, lease);
-            if world.jobs[job].tasks.is_some() {
-                world.scheduler.forgive_first_crash(job, shard);
-            }
+            let is_sandboxed = world.jobs[job].has_tasks();
+            amend_history(world, job, shard, |history| {
+                history.setbacks.forget_loss(agent, attempt);
+                history.add_crash(agent, is_sandboxed);
+            });
         }
     }
 }
 
-/// Returns whether a crash of `agent` would settle that a suspect shard is at fault. Only such agents retry it.
+/// Returns a test of whether an agent's crash would settle that a suspect shard is at fault. Only such agents retry it.
 ///
 /// One provider's word is not enough, unless the agent is an anchor or there is no other provider.
-pub fn is_witness(world: &World, (job, shard): (JobId, ShardIndex), retry: &Retry, agent: AgentId) -> bool {
-    let provider = world.agents[agent].provider;
-    world.agents[agent].anchor
-        || retry.crashed.iter().any(|earlier| world.agents[*earlier].provider != provider)
-        || !has_other_provider(world, job, shard, provider)
+pub fn witnesses(world: &World, job: JobId, shard: ShardIndex) -> impl Fn(AgentId) -> bool {
+    let sole_provider = uncorroborated(world, job, shard, &world.scheduler.history(job, shard).setbacks.crashed);
+    move |agent| sole_provider.is_none_or(|sole| world.agents[agent].anchor || world.agents[agent].provider != sole)
 }

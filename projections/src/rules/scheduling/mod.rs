@@ -6,3 +6,5 @@ pub(super) mod crashes;
 pub(super) mod moves;
 pub(super) mod retry;
 pub(super) mod revoke;
+pub(super) mod serve;
+pub(super) mod stragglers;

@@ -3,39 +3,28 @@
 use super::assign::{assign, place, startable_count};
 use super::revoke;
 use crate::rules::decide::Decider;
-use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, AttemptLimit, LeaseId, RevokeReason, Role, Runs};
 
-/// Maximum number of jobs and attempts that one batch considers.
-const SEEN_MAX: usize = 256;
-/// Estimates can be wrong, as when the hub's own link is the bottleneck, so a task moves only this often.
-const MOVES_MAX: AttemptNumber = 2;
+/// One batch considers this many unstarted attempts of the oldest jobs, and as many others.
+const UNSTARTED_SEEN_MAX: usize = 128;
 /// An attempt that has been reported as fetching is assumed to need at least this much longer.
 const REMAINING_US_MIN: u64 = 1_000_000;
 
-/// Call it after everything else has been assigned, when an agent with room has nothing better to do.
+/// Moves tasks to agents that have nothing better to do. Call it after everything else has been assigned.
 pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
-    let mut from = JobId(0);
-    let mut budget = SEEN_MAX;
-    while let Some(job) = d.world.scheduler.attempts().next_fetching_job(from).filter(|_| budget > 0) {
-        from = JobId(job.0 + 1);
-        budget -= 1;
-        // The agent would only get the next task in line.
-        if d.world.jobs.open(job).is_none_or(|job| job.queued_count() > 0) {
-            continue;
-        }
-        for (lease, holder) in Vec::from_iter(d.world.scheduler.attempts().fetching(job).take(budget)) {
-            budget -= 1;
-            if let Some(target) = better_agent(d, lease, holder).filter(|_| d.may_assign()) {
-                revoke::stop(d, holder, lease, RevokeReason::Moved);
-                // Without credits, or with the rest of its batch, it waits in the queue.
-                d.defer_if(true);
-                let retry =
-                    d.world.scheduler.work(job).filter(|work| !work.is_paused).and_then(|work| work.retry(lease.shard));
-                if let Some(retry) = retry.filter(|retry| retry.pending && startable_count(d.world, job) > 0) {
-                    assign(d, job, target, Runs::one(lease.shard), retry.attempt + 1, Role::Work);
-                }
-            }
+    if !d.world.scheduler.workers().any_ready() {
+        return;
+    }
+    let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
+    for (lease @ LeaseId { job, shard, .. }, holder) in unstarted {
+        let Some(target) = better_agent(d, lease, holder).filter(|_| d.may_assign()) else { continue };
+        revoke::stop(d, holder, lease, RevokeReason::Moved);
+        // The rest of the task's batch is back in the queue, and so is the task itself if the job is short of credits.
+        d.defer_if(true);
+        let is_ready = d.world.scheduler.work(job).is_some_and(|work| !work.is_paused && work.wait(shard).is_some());
+        if is_ready && startable_count(d.world, job) > 0 {
+            let attempt = d.world.scheduler.history(job, shard).last_attempt + 1;
+            assign(d, job, target, Runs::one(shard), attempt, Role::Work);
         }
     }
 }
@@ -47,23 +36,22 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     let job = &d.world.jobs[id];
     let work = scheduler.work(id)?;
     let grant = scheduler.leases().find(holder, lease)?;
-    let retry = work.retry(shard);
-    if work.is_paused
-        || work.task_history(shard).move_count >= MOVES_MAX
-        || scheduler.speculation().race(id, shard).is_some()
-        || retry.is_some_and(|retry| retry.is_suspect())
-        // It may have started since, and cannot say so.
+    let history = work.history(shard);
+    // While the job has tasks in the queue, an idle agent could as well take one of those.
+    if job.queued_count() > 0
+        || work.is_paused
+        || history.has_reached(AttemptLimit::Moves)
+        || work.race(shard).is_some()
+        || history.setbacks.is_suspect()
+        // A disconnected agent may have started the task without being able to report that.
         || d.world.agents[holder].session.is_none()
     {
         return None;
     }
     let workers = scheduler.workers();
     let demand = work.demand(job, shard);
-    let is_idle = |agent| {
-        agent != holder
-            && workers[agent].is_idle_for(&demand)
-            && retry.is_none_or(|retry| !retry.avoid.contains(&agent))
-    };
+    let is_idle =
+        |agent| agent != holder && workers[agent].is_idle_for(&demand) && !history.setbacks.failed_by.contains(&agent);
     let (target, _) = place(d, (id, shard), &demand, is_idle)?;
     let elapsed_us = d.world.at.since(grant.assigned_at).0.saturating_mul(1000);
     // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
@@ -75,6 +63,6 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     let needed_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
     // Until the next report, a short task in a queue that moves has long been started.
-    let is_about_to_start = job.task_times.are_short() && workers[holder].last_job == Some(id);
+    let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
     (needed_us < remaining_us.max(if is_about_to_start { 0 } else { REMAINING_US_MIN }) / 2).then_some(target)
 }

@@ -1,4 +1,6 @@
-//! Requeueing shards whose attempt ended without a result, and deciding when to give up on their job.
+//! The retry policy: requeueing shards and tasks whose attempt ended without a result, and deciding when to give up.
+//!
+//! [`RequeueReason::ending`] says which limit an attempt counts against.
 
 use crate::adapter::Adapter;
 use crate::demand::Demand;
@@ -6,27 +8,23 @@ use crate::rules::decide::Decider;
 use crate::rules::jobs::decide::{fail, fail_unless_misled};
 use crate::rules::tasks;
 use crate::rules::verification::outsiders::needs_confirmation;
-use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
+use crate::scheduler::AVOID_COUNT_MAX;
 use crate::world::World;
 use alloc::borrow::Cow;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::*;
 
 /// The default of `limits.max_attempts`.
-pub const ATTEMPTS_MAX: u16 = 5;
+const ATTEMPTS_MAX: u16 = 5;
 /// A job fails when a shard reaches this attempt number for any reason. Higher numbers are left for spot checks.
 pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
-pub const PERMANENT_ATTEMPTS: u16 = 2;
-/// The limit for attempts that find a disk full. They take about five minutes, in which other shards may free the space.
-const FULL_DISK_ATTEMPTS_MAX: u16 = 16;
+const PERMANENT_ATTEMPTS: u16 = 2;
+
 /// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
 /// like any other, because an agent chooses the size of its result.
 const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, FailureCode::BlobQuotaExceeded];
-/// Maximum number of agents that are searched for one of another provider.
-pub const AGENTS_SEEN_MAX: usize = 256;
-/// Maximum number of requeued shards that a job may have at a time.
-const RETRIES_MAX: u64 = 65_536;
 
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
@@ -38,66 +36,77 @@ pub fn requeue_ended_leases(d: &mut Decider<'_>) {
     }
 }
 
-/// Requeues shards after an attempt by `agent`, and fails their job if they have failed too often. Tasks fail alone.
+/// Requeues shards after an attempt by `agent`, and gives up on those that have reached a limit.
+///
+/// A task then fails alone, whereas a shard of a built-in kind fails its job.
 pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
-    if d.world.jobs[e.job].tasks.is_some() {
-        return tasks::attempts::requeue(d, e, agent, reported);
-    }
-    let id = e.job;
-    let reason = e.reason;
-    let attempt = e.attempt;
-    let first = e.shards.0[0].first;
-    let attempts = counted_attempts(d.world, id, &e.shards, attempt);
     let resumed = resumable(d.world, &e);
     d.emit(e.clone());
     resumed.into_iter().for_each(|resumed| d.emit(resumed));
+    if e.reason.ending().blame == Blame::Agent {
+        tasks::attempts::exclude_if_failing(d, e.job, e.shards.0[0].first, agent);
+    }
 
-    let world = &*d.world;
-    let job = &d.world.jobs[id];
-    let adapter = job.adapter(d.adapters);
-    let is_permanent = |reported: &&Diagnostic| {
-        !is_excused(reason)
-            && would_recur(adapter, reported.code)
-            && attempts >= PERMANENT_ATTEMPTS
-            && is_corroborated(world, id, first)
+    let job = &d.world.jobs[e.job];
+    let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), reported.code));
+    let shards = Runs::ascending(e.shards.iter().filter(|shard| is_exhausted(d.world, &e, *shard, is_permanent)));
+    if shards.is_empty() {
+        return;
+    }
+    let exhausted = ShardRequeued { shards, ..e };
+    match job.has_tasks() {
+        true => tasks::attempts::abandon(d, exhausted, agent, reported),
+        false => fail_job(d, exhausted, reported, is_permanent),
+    }
+}
+
+/// Returns whether a shard that `e` has requeued gets no further attempt.
+fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanent: bool) -> bool {
+    let job = &world.jobs[e.job];
+    let history = world.scheduler.history(e.job, shard);
+    match e.reason.ending().limit {
+        _ if e.attempt >= LAST_ATTEMPT => true,
+        limit @ AttemptLimit::FullDisks => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
+        limit @ AttemptLimit::Attempts => {
+            let count = history.count(limit);
+            let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
+            let is_at_limit = count >= own_limit.unwrap_or(ATTEMPTS_MAX);
+            let is_hopeless = is_permanent && count >= PERMANENT_ATTEMPTS;
+            // Whether a client's program can start depends on the machine, so one agent's failure says little.
+            let depends_on_agent =
+                job.has_tasks() && matches!(e.reason, RequeueReason::Failed | RequeueReason::Rejected);
+            // Otherwise a client's own limit is exact, and an error that would recur only has to be confirmed.
+            let is_certain = is_at_limit && own_limit.is_some() || is_hopeless && is_corroborated(world, e.job, shard);
+            is_certain && !depends_on_agent || (is_at_limit || is_hopeless) && is_widely_tried(world, e.job, shard)
+        }
+        // The other limits are checked before an attempt ends, and decide how it does.
+        _ => false,
+    }
+}
+
+/// Fails the job of a built-in kind because of shards that have reached a limit, unless a wrong plan may be the cause.
+fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>, is_permanent: bool) {
+    let ShardRequeued { job, shards, reason, attempt } = e;
+    let shard = shards.0[0].first;
+    let limit = reason.ending().limit;
+    let attempts = d.world.scheduler.history(job, shard).count(limit);
+    let failure = match reported {
+        Some(last) if is_permanent && attempts >= PERMANENT_ATTEMPTS => Failure::Permanent { shard, attempts, last },
+        last => Failure::Attempts { shard, attempts, reason, last },
     };
-    let permanent = reported.as_ref().filter(is_permanent);
-    // A client that sets its own limit of attempts wants to hear about any failure.
-    let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
-    let is_exhausted = !is_excused(reason)
-        && attempts >= own_limit.unwrap_or(ATTEMPTS_MAX)
-        && (own_limit.is_some() || is_widely_tried(world, id, first));
-    let is_plan_in_doubt = world.verification.recalls().doubted_before(id, job.stage_number_of(first)).is_some();
-    let retry_count = world.scheduler.work(id).map_or(0, |work| work.retry_count());
-
-    if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
-        d.emit(ShardSkipped { job: id, shards: e.shards });
-    } else if let Some(last) = permanent.cloned() {
-        fail_unless_misled(d, id, Failure::Permanent { shard: first, attempts, last });
-    } else if reason == RequeueReason::DiskFull && fits_no_disk(world, id, first) {
-        fail(d, id, Failure::Attempts { shard: first, attempts: FULL_DISK_ATTEMPTS_MAX, reason, last: reported });
-    } else if is_exhausted && attempt < LAST_ATTEMPT {
-        fail_unless_misled(d, id, Failure::Attempts { shard: first, attempts, reason, last: reported });
-    } else if attempt >= LAST_ATTEMPT {
-        fail(d, id, Failure::Attempts { shard: first, attempts, reason, last: reported });
-    } else if retry_count > RETRIES_MAX {
-        fail(d, id, Failure::TooManyRetries { count: retry_count, limit: RETRIES_MAX });
+    let stage = d.world.jobs[job].stage_number_of(shard);
+    if limit != AttemptLimit::Attempts || attempt >= LAST_ATTEMPT {
+        fail(d, job, failure);
+    } else if d.world.verification.recalls().doubted_before(job, stage).is_some() {
+        d.emit(ShardSkipped { job, shards });
+    } else {
+        fail_unless_misled(d, job, failure);
     }
 }
 
 /// Returns whether a failure with this code would recur however often the attempt was repeated.
-pub fn would_recur(adapter: &dyn Adapter, code: FailureCode) -> bool {
+fn would_recur(adapter: &dyn Adapter, code: FailureCode) -> bool {
     adapter.is_permanent(code) || OVERSIZED_RESULT.contains(&code) || code == FailureCode::BlobLost
-}
-
-/// Returns how many of the attempts up to `last` count against shards: not speculative ones, excused ones or those before
-/// a recall.
-pub fn counted_attempts(world: &World, job: JobId, shards: &Runs, last: AttemptNumber) -> AttemptNumber {
-    let first = shards.0[0].first;
-    let work = world.scheduler.work(job).expect("only shards of open jobs are requeued");
-    let excused = shards.iter().map(|shard| work.excused_count(shard)).min().unwrap_or(0);
-    let speculative = world.scheduler.speculation().speculative_count(job, first);
-    last.saturating_sub(world.verification.recalls().attempt_offset(job, first) + excused + speculative)
 }
 
 /// Returns the decisions that resume those shards whose interrupted attempt left a checkpoint.
@@ -108,10 +117,11 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
         let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
-        // Part of a shard cannot be confirmed.
+        // Part of a shard cannot be confirmed. Whether that is needed is the same for all ordinary agents of a provider.
+        let mut seen = BTreeSet::new();
         let is_usable = is_usable
             && !candidates(world, e.job, shard)
-                .take(AGENTS_SEEN_MAX)
+                .filter(|id| seen.insert((world.agents[*id].provider, world.agents[*id].anchor)))
                 .any(|id| needs_confirmation(world, (e.job, shard), id));
         is_usable.then_some(ShardResumed { job: e.job, shard, agent: checkpoint.agent, attempt: e.attempt, from })
     };
@@ -120,7 +130,7 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
 
 /// Returns the agents that recently failed a shard.
 pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
-    world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
+    &world.scheduler.history(job, shard).setbacks.failed_by
 }
 
 /// Returns the connected agents that can be given a shard, now or later.
@@ -138,34 +148,28 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
     })
 }
 
-/// Returns whether agents of two providers have failed a shard, or no second provider is available. Otherwise one
-/// provider's agents could collude to fail other people's jobs.
-fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
-    let failed = failed_by(world, job, shard);
-    let provider = |id: AgentId| world.agents[id].provider;
-    let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
-    failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, shard, first)
+/// Returns the provider of `agents` if they all have the same one, although another provider could run the shard too.
+///
+/// The word of these agents is then not enough, because they could collude to fail other people's jobs.
+pub(super) fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[AgentId]) -> Option<ProviderId> {
+    let provider = world.agents[*agents.first()?].provider;
+    let is_of_another = |id: AgentId| world.agents[id].provider != provider;
+    let is_alone = !agents.iter().copied().any(is_of_another);
+    (is_alone && candidates(world, job, shard).any(is_of_another)).then_some(provider)
 }
 
-/// Returns whether an agent of another provider could run a shard.
-pub(super) fn has_other_provider(world: &World, job: JobId, shard: ShardIndex, provider: ProviderId) -> bool {
-    candidates(world, job, shard).take(AGENTS_SEEN_MAX).any(|id| world.agents[id].provider != provider)
+fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
+    uncorroborated(world, job, shard, failed_by(world, job, shard)).is_none()
 }
 
 /// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.
 ///
 /// One broken machine gets the same shard again and again while the others are busy, and must not fail everyone's jobs.
 /// Agents that are excluded from the job are known to be broken, so they do not count.
-pub fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
+fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let failed = failed_by(world, job, shard);
     let demand = world.jobs[job].demand(shard);
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
             || candidates(world, job, shard).all(|id| failed.contains(&id)))
-}
-
-/// Returns whether a shard has found disks full for so long, and on so many agents, that it should be given up.
-pub fn fits_no_disk(world: &World, job: JobId, shard: ShardIndex) -> bool {
-    let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
-    retry.is_some_and(|retry| retry.full_disk_count >= FULL_DISK_ATTEMPTS_MAX) && is_widely_tried(world, job, shard)
 }

@@ -98,7 +98,7 @@ fn end_leases(d: &mut Decider<'_>, next: impl Fn(&World, &mut u64) -> Option<Gro
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
                 None => d.emit(LeaseExpired { job, agent, shards, attempt }),
             }
-            if d.world.jobs[job].ended.is_some() && d.world.jobs[job].metering.is_some() {
+            if d.world.jobs[job].ended.is_some() && d.world.jobs[job].has_tasks() {
                 payments::release_escrow(d, job);
             }
             requeue_ended_leases(d);

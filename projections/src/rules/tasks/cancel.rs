@@ -10,6 +10,7 @@ use crate::rules::decide::Decider;
 use crate::rules::jobs::admit::open_job;
 use crate::rules::jobs::apply::advance;
 use crate::rules::scheduling::revoke;
+use crate::scheduler::ShardState;
 use crate::world::{RowOutcome, World};
 use alloc::format;
 use alloc::vec::Vec;
@@ -21,7 +22,7 @@ const PIECES_MAX: usize = 16_384;
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested) -> Admitted {
     const ACTION: &str = "cancel the tasks";
     let job = open_job(world, by, e.job, ACTION)?;
-    let work = world.scheduler.work(e.job).filter(|_| job.tasks.is_some());
+    let work = world.scheduler.work(e.job).filter(|_| job.has_tasks());
     let work = work.ok_or_else(|| {
         Rejection::invalid_transition(ACTION, "the job has no queued or running tasks; cancel the whole job")
     })?;
@@ -31,7 +32,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
     if let Some(task) = e.tasks.iter().find(|task| u64::from(*task) >= job.shard_count) {
         return Err(Rejection::not_found(format!("task {task} of job {}", e.job)));
     }
-    let piece_count = work.unassigned.len() + world.scheduler.tasks().cancellations().of(e.job).count();
+    let piece_count = work.untouched_run_count() + world.scheduler.cancellations().of(e.job).count();
     ensure(piece_count <= PIECES_MAX, || {
         Rejection::invalid_transition(
             ACTION,
@@ -42,11 +43,11 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
 
 /// Returns the request because of which the lease that starts with this task has to be revoked, if any.
 pub fn request_for(world: &World, job: JobId, first: ShardIndex) -> Option<EventIndex> {
-    world.scheduler.tasks().cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
+    world.scheduler.cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
 }
 
 pub fn cancel_requested(d: &mut Decider<'_>) {
-    let mut jobs = Vec::from_iter(d.world.scheduler.tasks().cancellations().keys().map(|(job, _)| *job));
+    let mut jobs = Vec::from_iter(d.world.scheduler.cancellations().keys().map(|(job, _)| *job));
     jobs.dedup();
     for job in jobs {
         for (agent, lease) in stoppable(d.world, job) {
@@ -56,9 +57,9 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
         }
         let Some(work) = d.world.scheduler.work(job) else { continue };
         let is_queued = |task: &ShardIndex| {
-            work.retry(*task).map_or(work.unassigned_run_of(*task).is_some(), |retry| retry.pending)
+            matches!(work.state(*task), ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_))
         };
-        let requested = d.world.scheduler.tasks().cancellations().of(job).map(|(task, _)| *task);
+        let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
         let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
         d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
         if !tasks.is_empty() && !d.is_full() {
@@ -81,11 +82,7 @@ fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
 pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
     for task in tasks.iter() {
         world.batch.because(request_for(world, *job, task));
-        let were_started = world.scheduler.work(*job).is_some_and(|work| work.retry(task).is_some());
-        match were_started {
-            true => world.scheduler.skip(*job, &Runs::one(task), |_| ()),
-            false => world.scheduler.skip_unassigned((*job, &world.jobs[*job]), task),
-        }
+        let were_started = world.scheduler.work(*job).is_some_and(|work| work.wait(task).is_some());
         advance(world, *job, Progress::Settled { were_started }, 1);
         rows::finish(
             world,
@@ -96,5 +93,4 @@ pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancell
             RowOutcome::Cancelled,
         );
     }
-    world.scheduler.limit_requeued_tasks(*job);
 }

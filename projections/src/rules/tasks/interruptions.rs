@@ -4,7 +4,7 @@ use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::assign::{assign, startable_count};
-use crate::scheduler::{Interrupted, LeaseEnd, SavedState, TaskHistory};
+use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -27,16 +27,19 @@ pub fn record(
     has_consent: bool,
 ) {
     use RequeueReason::*;
-    if world.jobs[end.job].tasks.is_none() {
+    if !world.jobs[end.job].has_tasks() || !reason.is_attempt() {
         return;
     }
     let now = world.now();
     let agent = end.agent;
     for lease in end.leases() {
+        let grant = world.scheduler.leases().find(agent, lease).expect("only live leases can end");
+        let &Grant { number, assigned, assigned_at, .. } = grant;
         let record = keep(
             world,
             EndedAttempt {
                 lease,
+                number,
                 agent,
                 recorded: now.index,
                 ended_at: now.at,
@@ -46,8 +49,7 @@ pub fn record(
             },
         );
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
-            let grant = world.scheduler.leases().find(agent, lease).expect("only live leases can end");
-            let attempt = Interrupted { record, assigned: grant.assigned, assigned_at: grant.assigned_at };
+            let attempt = Interrupted { record, assigned, assigned_at };
             world.scheduler.attempts_mut().interrupt(attempt);
         }
     }
@@ -61,51 +63,58 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
     })
 }
 
+/// Returns the outcome of the task after which a lease is named.
 fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<TaskOutcome> {
-    world.jobs.open(job)?.adapter(adapters).tasks()?.outcomes(result).pop()
+    world.jobs.open(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
 }
 
-/// Ends the attempts that report their preemption while another attempt at the task is running. Accepting their results
-/// would stop that one.
-pub fn withdraw_from_races(d: &mut Decider<'_>) {
+/// Ends the attempts that report a preemption which the hub does not accept. Their results then find no lease.
+pub fn refuse_preemptions(d: &mut Decider<'_>) {
     let world = &*d.world;
-    let is_racing = |world: &World, agent, lease: LeaseId| {
-        let race = world.scheduler.speculation().race(lease.job, lease.shard);
-        race.is_some_and(|race| race.running.len() > 1 && race.running.contains(&(agent, lease.attempt)))
-    };
     let mut preempted = Vec::new();
     for &(agent, position) in &world.batch.undecided {
         if let Some(result) = world.aggregation.chains()[agent].unsigned_from(position).next()
-            && world.jobs.open(result.lease.job).is_some_and(|job| job.tasks.is_some())
+            && result.checks.bits == 0
+            && objection(world, agent, result.lease).is_some()
+            && let Some(inline) = &result.inline
+            && let Some(outcome) = outcome_of(world, result.lease.job, inline, d.adapters)
+            && outcome.verdict == TaskVerdict::Preempted
         {
-            let inline =
-                result.inline.as_ref().filter(|_| result.checks.bits == 0 && is_racing(world, agent, result.lease));
-            let outcome = inline.and_then(|inline| outcome_of(world, result.lease.job, inline, d.adapters));
-            preempted.extend(
-                outcome.filter(|outcome| outcome.verdict == TaskVerdict::Preempted).map(|_| (agent, result.lease)),
-            );
+            preempted.push((agent, result.lease));
         }
     }
     for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
-        if is_racing(d.world, agent, lease) && !d.is_full() {
-            d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason: RevokeReason::Raced });
+        if let Some(reason) = objection(d.world, agent, lease).filter(|_| !d.is_full()) {
+            d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
         }
     }
+}
+
+/// Returns why a live attempt may not end as preempted, if there is a reason.
+fn objection(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReason> {
+    let work = world.scheduler.work(lease.job)?;
+    let reason = if work.race(lease.shard).is_some_and(|race| race.running.len() > 1) {
+        // Accepting the result would stop the other attempts.
+        RevokeReason::Raced
+    } else if work.history(lease.shard).has_reached(AttemptLimit::Preemptions) {
+        RevokeReason::PreemptedTooOften
+    } else {
+        return None;
+    };
+    world.scheduler.leases().holds(agent, lease).then_some(reason)
 }
 
 /// Lets a task that was stopped for lack of credits resume from what it saved then, unless it has started again.
 fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex, adapters: &dyn Adapters) {
     let Some(work) = world.scheduler.work(e.job) else { return };
-    if work.retry(e.shard).is_some_and(|retry| retry.pending && retry.attempt == e.attempt)
+    if work.wait(e.shard).is_some()
+        && work.history(e.shard).last_attempt == e.attempt
         && let Some(TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), duration, .. }) =
             outcome_of(world, e.job, &e.result[..].into(), adapters)
         && let uploaded_bytes @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
     {
-        let history = work.task_history(e.shard);
-        let checkpoint = Some(SavedState { digest, uploaded_bytes });
-        let used_time = DurationMs(history.used_time.0.saturating_add(duration.0));
-        super::rows::drop_checkpoint(world, e.job, history.checkpoint.filter(|old| old.digest != digest));
-        world.scheduler.set_task_history(e.job, e.shard, TaskHistory { checkpoint, used_time, ..history });
+        let saved = SavedState { digest, uploaded_bytes };
+        super::rows::save_checkpoint(world, e.job, e.shard, saved, duration);
     }
 }
 
@@ -142,10 +151,11 @@ fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     };
     let workers = world.scheduler.workers();
     let demand = work.demand(&world.jobs[lease.job], lease.shard);
+    let history = work.history(lease.shard);
     attempt.record.reason == RequeueReason::Revoked
-        && work.retry(lease.shard).is_some_and(|retry| {
-            retry.pending && retry.attempt == lease.attempt && retry.lost.contains(&(agent, lease.attempt))
-        })
+        && work.wait(lease.shard).is_some()
+        && history.last_attempt == lease.attempt
+        && history.setbacks.lost.contains(&(agent, lease.attempt))
         && world.agents[agent].session.is_some()
         && workers.meets(agent, &demand)
         && workers[agent].capacity.covers(workers[agent].reserved.plus(workers[agent].reservation_for(&demand)))

@@ -11,7 +11,7 @@ impl World {
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
         let attempts = self.scheduler.attempts();
-        let Some(work) = self.scheduler.work(lease.job).filter(|_| self.jobs[lease.job].metering.is_some()) else {
+        let Some(work) = self.scheduler.work(lease.job).filter(|_| self.jobs[lease.job].has_tasks()) else {
             return false;
         };
         let is_shortened = status.batch_size.is_some()
@@ -56,7 +56,8 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             world.scheduler.record_start(&world.jobs[id], status.lease, agent);
         }
         if let Some(count) = status.batch_size {
-            world.scheduler.shorten_batch((id, &world.jobs[id]), shard, count.max(1), now.index);
+            let job = &world.jobs[id];
+            world.scheduler.update(id, job, |work| work.shorten_batch(job, shard, count.max(1), now.index));
             metering::handed_back(world, id, agent);
         }
         // The event belongs to no job, but clients have to see that this one has changed.

@@ -84,6 +84,7 @@ pub fn apply_part(world: &mut World, e: &TasksReused) {
                 at: now.at,
                 agent,
                 attempt: from.attempt,
+                number: from.attempt,
                 has_succeeded: true,
                 outcome: RowOutcome::Result(result[..].into()),
             }

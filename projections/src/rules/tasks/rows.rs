@@ -1,15 +1,16 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
 use super::interruptions;
-use crate::adapter::{Adapters, TaskOutcome, TaskPolicy, TaskVerdict};
+use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::Progress;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::payments::release_escrow;
+use crate::rules::scheduling::apply::amend_history;
 use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
-use crate::scheduler::{LeaseEnd, Rerun, SavedState, TaskHistory};
+use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -20,8 +21,7 @@ const RERUNS_PER_BATCH_MAX: usize = 1024;
 
 /// The accepted results of one event, whose tasks have yet to get their rows or to be run again.
 pub struct Finished {
-    policy: TaskPolicy,
-    /// For each lease. They cover no more tasks than it has.
+    /// The outcomes of each lease, which cover no more tasks than the lease has.
     pub outcomes: Vec<Vec<TaskOutcome>>,
     /// The checkpoints that these attempts have uploaded, with their sizes.
     checkpoints: BTreeMap<Digest, u64>,
@@ -30,11 +30,11 @@ pub struct Finished {
 impl Finished {
     /// Returns `None` if the job has no tasks. Call it while the results are undecided and their leases are live.
     pub fn read(world: &World, e: &ResultAccepted, adapters: &dyn Adapters) -> Option<Finished> {
-        let policy = world.jobs[e.job].tasks?;
+        world.jobs[e.job].tasks()?;
         let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
         let work = world.scheduler.work(e.job)?;
         let (_, position) = world.batch.undecided.front()?;
-        let mut finished = Finished { policy, outcomes: Vec::new(), checkpoints: BTreeMap::new() };
+        let mut finished = Finished { outcomes: Vec::new(), checkpoints: BTreeMap::new() };
         for UnsignedResult { lease, inline, .. } in
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)
         {
@@ -48,106 +48,125 @@ impl Finished {
             if let (TaskVerdict::Checkpointed(digest), Some(assigned)) =
                 (parts[0].verdict, world.upload_grant(e.agent, *lease))
             {
-                finished.checkpoints.extend(
-                    world
-                        .tenants
-                        .blobs()
-                        .other_uploads(e.job, (assigned, lease.shard), digest)
-                        .1
-                        .map(|bytes| (digest, bytes)),
-                );
+                let (_, bytes) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
+                finished.checkpoints.extend(bytes.map(|bytes| (digest, bytes)));
             }
             finished.outcomes.push(parts);
         }
         Some(finished)
     }
 
-    /// Call it once the leases have ended.
+    /// Gives each task its row or has it run again. Call it once the leases have ended.
     pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>) {
+        // An agent can claim a preemption without running anything, so that is no sign of health.
+        if self.outcomes.iter().flatten().any(|outcome| outcome.verdict != TaskVerdict::Preempted) {
+            world.scheduler.exclusions_mut().count_result(end.job, end.agent);
+        }
         for (mut lease, parts) in end.leases().zip(core::mem::take(&mut self.outcomes)) {
             let count: u32 = parts.iter().map(|part| part.count).sum();
-            world.scheduler.shorten_batch((end.job, &world.jobs[end.job]), lease.shard, count, world.batch.index);
-            world.scheduler.accept_batch(end.job, lease.shard);
+            let job = &world.jobs[end.job];
+            world.scheduler.update(end.job, job, |work| {
+                work.shorten_batch(job, lease.shard, count, world.batch.index);
+                work.end_batch(job, lease.shard);
+            });
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
             for part in parts {
-                match self.next_run(world, lease, &part) {
-                    Some((reason, history)) => run_again(world, end.agent, lease, &part, reason, history),
-                    None => finish(
-                        world,
-                        end.agent,
-                        lease,
-                        part.count,
-                        part.verdict == TaskVerdict::Succeeded,
-                        RowOutcome::Result(part.result),
-                    ),
+                let has_succeeded = part.verdict == TaskVerdict::Succeeded;
+                match Self::reason_to_rerun(world, lease, &part) {
+                    Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
+                    None => finish(world, end.agent, lease, part.count, has_succeeded, RowOutcome::Result(part.result)),
                 }
                 lease.shard += part.count;
             }
         }
-        world.scheduler.count_task_result(end.job, end.agent);
-        world.scheduler.limit_requeued_tasks(end.job);
     }
 
-    /// Returns why a task has to run again and its history from then on, or `None` if this outcome is final.
-    fn next_run(
-        &mut self,
-        world: &World,
-        lease: LeaseId,
-        outcome: &TaskOutcome,
-    ) -> Option<(RequeueReason, TaskHistory)> {
-        let work = world.scheduler.work(lease.job).filter(|_| lease.attempt < LAST_ATTEMPT)?;
-        let history = work.task_history(lease.shard);
-        match outcome.verdict {
-            // They were refused together, and each is run again alone.
-            TaskVerdict::Refused if outcome.count > 1 => return Some((RequeueReason::TaskFailed, history)),
+    /// Returns why a task has to run again, or `None` if this outcome is final.
+    fn reason_to_rerun(world: &World, lease: LeaseId, outcome: &TaskOutcome) -> Option<RequeueReason> {
+        let reason = match outcome.verdict {
+            TaskVerdict::Refused if outcome.count > 1 => RequeueReason::Unbatched,
             TaskVerdict::Succeeded | TaskVerdict::Refused => return None,
-            TaskVerdict::Preempted => return Some((RequeueReason::Preempted, history)),
-            TaskVerdict::Checkpointed(digest) => {
-                let checkpoint = Some(SavedState { digest, uploaded_bytes: self.checkpoints.remove(&digest) });
-                let used_time = DurationMs(history.used_time.0.saturating_add(outcome.duration.0));
-                return Some((RequeueReason::Checkpointed, TaskHistory { checkpoint, used_time, ..history }));
+            TaskVerdict::Preempted => RequeueReason::Preempted,
+            TaskVerdict::Checkpointed(_) => RequeueReason::Checkpointed,
+            TaskVerdict::OutOfMemory if Self::with_more_memory(world, lease).is_some() => RequeueReason::OutOfMemory,
+            TaskVerdict::OutOfMemory | TaskVerdict::Failed => RequeueReason::TaskFailed,
+        };
+        let work = world.scheduler.work(lease.job)?;
+        let is_allowed = match reason.ending().limit {
+            limit @ AttemptLimit::Retries => {
+                work.history(lease.shard).count(limit) < world.jobs[lease.job].tasks()?.policy.retries
             }
-            TaskVerdict::OutOfMemory => {
-                let mut demand = work.demand(&world.jobs[lease.job], lease.shard);
-                let before = demand.required.mem_bytes_min;
-                let raised = before.saturating_mul(2).min(self.policy.max_memory_bytes.unwrap_or(0));
-                demand.to_mut().required.mem_bytes_min = raised;
-                // An agent that is offline may never return. The task would wait for ever, and no row would say why.
-                if raised > before && candidates_for(world, demand).next().is_some() {
-                    return Some((RequeueReason::OutOfMemory, TaskHistory { memory_bytes: Some(raised), ..history }));
-                }
+            // An honest agent reports a timeout instead.
+            AttemptLimit::TimeLimit => work.time_left(&world.jobs[lease.job], lease.shard) > Some(DurationMs(0)),
+            _ => true,
+        };
+        (is_allowed && lease.attempt < LAST_ATTEMPT).then_some(reason)
+    }
+
+    /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
+    fn with_more_memory(world: &World, lease: LeaseId) -> Option<Resources> {
+        let mut demand = world.scheduler.work(lease.job)?.demand(&world.jobs[lease.job], lease.shard);
+        let before = demand.required.mem_bytes_min;
+        demand.to_mut().required.mem_bytes_min =
+            before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
+        let raised = demand.resources();
+        // An agent that is offline may never return. The task would wait for ever, and no row would say why.
+        (raised.memory_bytes > before && candidates_for(world, demand).next().is_some()).then_some(raised)
+    }
+
+    /// Records the attempt at the tasks of an outcome, starting with that of `first`, and has them requeued.
+    fn run_again(
+        &mut self,
+        world: &mut World,
+        agent: AgentId,
+        first: LeaseId,
+        outcome: &TaskOutcome,
+        reason: RequeueReason,
+    ) {
+        let now = world.now();
+        let LeaseId { job: id, attempt, .. } = first;
+        let rerun = Rerun { agent, attempt, reason, accepted: now.index };
+        for shard in first.shard..first.shard + outcome.count {
+            let lease = LeaseId { shard, ..first };
+            if let TaskVerdict::Checkpointed(digest) = outcome.verdict {
+                let saved = SavedState { digest, uploaded_bytes: self.checkpoints.remove(&digest) };
+                save_checkpoint(world, id, shard, saved, outcome.duration);
+            } else if reason == RequeueReason::OutOfMemory {
+                let raised = Self::with_more_memory(world, lease);
+                amend_history(world, id, shard, |history| history.raised = raised);
             }
-            TaskVerdict::Failed => {}
+            let job = &world.jobs[id];
+            world.scheduler.update(id, job, |work| work.rerun(job, shard, rerun));
+            let number = world.scheduler.history(id, shard).attempt_number(attempt);
+            let result = Some(outcome.result.clone());
+            let ended = EndedAttempt {
+                lease,
+                number,
+                agent,
+                recorded: now.index,
+                ended_at: now.at,
+                reason,
+                reported: None,
+                result,
+            };
+            interruptions::keep(world, ended);
         }
-        let retried = TaskHistory { retry_count: history.retry_count + 1, used_time: DurationMs(0), ..history };
-        (history.retry_count < self.policy.retries).then_some((RequeueReason::TaskFailed, retried))
     }
 }
 
-fn run_again(
+/// Lets a task resume from what an attempt has saved after running for `duration`.
+pub(super) fn save_checkpoint(
     world: &mut World,
-    agent: AgentId,
-    first: LeaseId,
-    outcome: &TaskOutcome,
-    reason: RequeueReason,
-    history: TaskHistory,
+    job: JobId,
+    task: ShardIndex,
+    saved: SavedState,
+    duration: DurationMs,
 ) {
-    let now = world.now();
-    let LeaseId { job, shard, attempt } = first;
-    let previous = world.scheduler.work(job).and_then(|work| work.task_history(shard).checkpoint);
-    drop_checkpoint(world, job, previous.filter(|old| history.checkpoint.is_some_and(|new| new.digest != old.digest)));
-    for shard in shard..shard + outcome.count {
-        world.scheduler.add_rerun(job, shard, Rerun { agent, attempt, reason, accepted: now.index }, history);
-        let lease = LeaseId { shard, ..first };
-        let result = Some(outcome.result.clone());
-        interruptions::keep(
-            world,
-            EndedAttempt { lease, agent, recorded: now.index, ended_at: now.at, reason, reported: None, result },
-        );
-    }
+    let replaced = amend_history(world, job, task, |history| history.add_checkpoint(saved, duration));
+    drop_checkpoint(world, job, replaced);
 }
 
-pub(super) fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
+fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
     if let Some(SavedState { digest, uploaded_bytes: Some(bytes) }) = checkpoint {
         world.tenants.blobs_mut().remove_of_task(world.jobs[job].project(), job, bytes);
         world.batch.retired_changes.push(RetiredChange::RemoveBlob(job, digest));
@@ -166,7 +185,11 @@ pub(super) fn finish(
     let now = world.now();
     let LeaseId { job, shard: task, attempt } = lease;
     let batch = Run { first: task, last: task + count - 1 };
-    let checkpoint = world.scheduler.forget_tasks(job, batch);
+    let history = world.scheduler.history(job, task);
+    let number = history.attempt_number(attempt);
+    // Only the first task of a row can have had earlier attempts.
+    let checkpoint = history.checkpoint;
+    world.scheduler.finish(job, &world.jobs[job], batch);
     drop_checkpoint(world, job, checkpoint);
     let mut row = TaskRow {
         job,
@@ -177,6 +200,7 @@ pub(super) fn finish(
         at: now.at,
         agent,
         attempt,
+        number,
         has_succeeded,
         outcome,
     };
@@ -190,7 +214,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         let job = &d.world.jobs[id];
-        let failed = job.failed_task_count;
+        let failed = job.task_counts().failed;
         let total = job.shard_count;
         if failed > 0 {
             fail(d, id, Failure::Tasks { failed, unfinished: total - job.folded_count, total });
@@ -203,21 +227,24 @@ pub fn end_jobs(d: &mut Decider<'_>) {
 
 /// Requeues the tasks whose program has to run again.
 pub fn requeue_reruns(d: &mut Decider<'_>) {
-    loop {
-        let Some(((job, _), first)) = d.world.scheduler.tasks().reruns().next() else { return };
-        if d.is_full() {
-            return;
-        }
-        let reruns = d.world.scheduler.tasks().reruns().take(RERUNS_PER_BATCH_MAX);
-        let alike = reruns.map_while(|((of, task), rerun)| (of == job && rerun == first).then_some(task));
+    while let Some(job) = d.world.scheduler.first_rerunning_job()
+        && !d.is_full()
+    {
+        let work = d.world.scheduler.work(job).expect("only open jobs have tasks to run again");
+        let (_, first) = work.reruns().next().expect("the job has a task to run again");
+        let alike =
+            work.reruns().take(RERUNS_PER_BATCH_MAX).map_while(|(task, rerun)| (rerun == first).then_some(task));
         let shards = Runs::ascending(alike);
         d.emit(ShardRequeued { job, shards, reason: first.reason, attempt: first.attempt });
     }
 }
 
-/// Withdraws the results of tasks whose program runs again, and returns their agent. They stay paid.
+/// Withdraws the results of tasks whose program runs again, and returns their agent. The results stay paid.
 pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
-    let Rerun { agent, accepted, .. } = world.scheduler.take_reruns(e.job, &e.shards);
+    let state = world.scheduler.work(e.job).map(|work| work.state(e.shards.0[0].first));
+    let Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) = state else {
+        panic!("only a task whose result calls for it runs again")
+    };
     world.batch.because(accepted);
     advance(world, e.job, Progress::Voided, e.shards.count());
     agent

@@ -8,7 +8,7 @@ use super::verdicts::abandon;
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::decide::Decider;
-use crate::rules::scheduling::assign::{assign, may_use};
+use crate::rules::scheduling::assign::{agents_to_withhold, assign, may_use};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -20,11 +20,10 @@ use forge_event::*;
 const CHECKS_SEEN_MAX: usize = 256;
 /// A check is abandoned after this many agents have taken it without answering.
 const UNANSWERED_MAX: usize = 3;
-/// The same for a required check, which can go to one agent several times.
+/// The limit for a required check, which can go to one agent several times.
 const REQUIRED_UNANSWERED_MAX: usize = 6;
-/// Maximum number of jobs per batch for which all connected agents are searched.
-const FULL_SEARCHES_MAX: usize = 4;
-/// The size of the random sample of agents that is tried first.
+
+/// The size of the random sample of agents that is tried before all agents with room are searched.
 const AGENTS_SEEN_MAX: usize = 64;
 /// An agent may hold this many checks beyond its window, or an eighth of its window if that is more, so that checks do
 /// not have to wait for a free agent.
@@ -56,12 +55,11 @@ enum Checker {
 
 /// Assigns waiting spot checks, and abandons those that no agent can carry out.
 pub fn assign_spot_checks(d: &mut Decider<'_>) {
-    let ready = d.world.verification.spot_checks().ready(d.world.at, CHECKS_SEEN_MAX, Random(d.world.batch.seed()));
+    let ready =
+        d.sample(CHECKS_SEEN_MAX, |count, random| d.world.verification.spot_checks().ready(d.world.at, count, random));
     let mut busy_jobs = BTreeSet::new();
-    let mut seen = BTreeSet::new();
     let mut pending = Pending::default();
-    let mut searches_left = FULL_SEARCHES_MAX;
-    for &(job, shard) in ready.iter().filter(|check| seen.insert(**check)) {
+    for &(job, shard) in &ready {
         if !d.may_assign() {
             break;
         }
@@ -72,16 +70,13 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
         let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < unanswered_max);
-        // A required check can wait for a long time, so it must not use up the searches of the others.
-        let search_all = check.is_required || searches_left > 0;
+
         let mut eligibility = Eligibility::of(d.world, &check);
-        match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, search_all, &pending))) {
+        match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
             Some((_, Checker::Busy)) => {
-                searches_left -= usize::from(busy_jobs.insert(job) && search_all && !check.is_required);
-                d.world
-                    .scheduler
-                    .workers()
-                    .withhold(&mut d.withheld, &eligibility.demand, 1, |id| eligibility.allows(id));
+                busy_jobs.insert(job);
+                let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], |id| eligibility.allows(id));
+                d.withheld.extend(agents);
                 continue;
             }
             Some((attempt, Checker::Free(agent))) => {
@@ -105,7 +100,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 abandon(d, &check, if no_agent.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered });
             }
         }
-        d.defer_if(ready.len() >= CHECKS_SEEN_MAX);
+        d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
     }
     pending.flush(d);
 }
@@ -170,18 +165,19 @@ impl<'w> Eligibility<'w> {
     }
 }
 
-/// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
+/// Finds an agent for a check.
+///
 /// `eligibility` is left as it was in the last search.
-fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, search_all: bool, pending: &Pending) -> Checker {
+fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> Checker {
     let world = eligibility.world;
     let check = eligibility.check;
     let job = eligibility.check.result.lease.job;
     if !check.is_required {
-        return find(eligibility, search_all, pending, &d.withheld);
+        return find(eligibility, pending, &d.withheld);
     }
     for wants_fresh in [true, false] {
         eligibility.wants_fresh = wants_fresh;
-        if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, search_all, pending, &d.withheld) {
+        if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, pending, &d.withheld) {
             return found;
         }
     }
@@ -198,7 +194,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, search_all: bool, 
 }
 
 /// Providers that have not computed the shard yet are preferred.
-fn find(eligibility: &Eligibility<'_>, search_all: bool, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
+fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
     let Eligibility { world, check, demand, .. } = eligibility;
     let workers = world.scheduler.workers();
     let job = check.result.lease.job;
@@ -227,7 +223,7 @@ fn find(eligibility: &Eligibility<'_>, search_all: bool, pending: &Pending, with
         world
             .agents
             .connected_from_random(Random(seed))
-            .take(AGENTS_SEEN_MAX)
+            .take(world.scheduler.search_limit(AGENTS_SEEN_MAX))
             .filter(|id| has_room(id) && is_eligible(id))
     };
     let best = || {
@@ -239,10 +235,6 @@ fn find(eligibility: &Eligibility<'_>, search_all: bool, pending: &Pending, with
         return Checker::Free(agent);
     }
     // A disconnected agent usually returns within seconds.
-    let may_return = || workers.in_grace().take(AGENTS_SEEN_MAX).any(|id| eligibility.allows_once_connected(id));
-    if !search_all || world.agents.connected().any(|id| is_eligible(&id)) || may_return() {
-        Checker::Busy
-    } else {
-        Checker::None
-    }
+    let may_return = || workers.in_grace().any(|id| eligibility.allows_once_connected(id));
+    if world.agents.connected().any(|id| is_eligible(&id)) || may_return() { Checker::Busy } else { Checker::None }
 }

@@ -25,8 +25,8 @@ pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
 pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, Demand> {
     let job = &world.jobs[id];
     let mut demand = world.scheduler.work(id).expect("the job is open and admitted").demand(job, shard);
-    if !job.builds.is_empty() {
-        demand.to_mut().required.software.extend_from_slice(&job.builds);
+    if !job.builds().is_empty() {
+        demand.to_mut().required.software.extend_from_slice(job.builds());
     }
     demand
 }

@@ -31,7 +31,7 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
-    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable);
+    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable());
     let Some(job) = job else { return };
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
@@ -59,7 +59,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
-    let mut folded = world.scheduler.work(id).expect("the job is open and admitted").accepted().within(stage);
+    let mut folded = world.scheduler.work(id).expect("the job is open and admitted").done().within(stage);
     let unsigned = world.aggregation.chains().awaiting_signature(id).map(|result| one(result.lease.shard));
     for run in unsigned.chain(world.verification.recalls().of_job(id).into_iter().flat_map(|recall| recall.unqueued()))
     {
@@ -96,7 +96,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
     {
         dropped.remove(one(shard));
-        match work.retry(shard).is_some_and(|retry| retry.pending) {
+        match work.wait(shard).is_some() {
             true => world.aggregation.partial_shards_mut().remove(id, shard),
             false => world.verification.recalls_mut().add_orphan(id, shard),
         }
@@ -129,7 +129,7 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
 pub fn requeue_recalled(d: &mut Decider<'_>) {
     for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
         while !d.is_full()
-            && d.world.scheduler.work(job).is_some_and(|work| work.unassigned.len() < REQUEUED_RUNS_MAX)
+            && d.world.scheduler.work(job).is_some_and(|work| work.untouched_run_count() < REQUEUED_RUNS_MAX)
             && let Some(recall) =
                 d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
         {
@@ -145,7 +145,7 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
 
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
-    world.scheduler.restart(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
+    world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
     world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
     add_evidence(world, e.job);
 }
@@ -156,8 +156,12 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
     let doubted =
         world.verification.recalls().doubted_before(e.job, stage).expect("only shards of a doubted plan are skipped");
     world.verification.recalls_mut().doubt((e.job, doubted), None);
-    world.scheduler.skip(e.job, &e.shards, |requeued| world.batch.because(requeued));
-    e.shards.iter().for_each(|shard| world.aggregation.partial_shards_mut().remove(e.job, shard));
+    for shard in e.shards.iter() {
+        let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
+        world.batch.because(wait.expect("a skipped shard has just been requeued").origin);
+        world.scheduler.finish(e.job, &world.jobs[e.job], one(shard));
+        world.aggregation.partial_shards_mut().remove(e.job, shard);
+    }
     advance(world, e.job, Progress::Skipped, e.shards.count());
     spot_checks::try_finish_stage(world, e.job);
 }

@@ -17,7 +17,7 @@ const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 /// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
-    let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].is_verifiable).collect();
+    let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].is_verifiable()).collect();
     let mut random = world.batch.random();
     for results in &by_job {
         let job = &world.jobs[results[0].0.lease.job];

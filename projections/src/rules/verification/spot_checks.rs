@@ -32,7 +32,7 @@ pub fn open_chosen(d: &mut Decider<'_>) {
 }
 
 pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
-    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| !work.unassigned.is_empty());
+    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched_count() > 0);
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
     let ready_at = if can_wait { Timestamp((world.at.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { world.at };
     let mut random = world.batch.random();
@@ -46,7 +46,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
         let check = SpotCheck {
             result,
             answers: Vec::new(),
-            attempt: world.scheduler.speculation().last_attempt(e.job, shard, last_attempt),
+            attempt: world.scheduler.history(e.job, shard).last_attempt.max(last_attempt),
             is_required,
             asked: Vec::new(),
             ready_at: Some(ready_at),

@@ -110,7 +110,7 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     recall::recall_everything(world, e.agent, adapters);
 }
 
-/// Counts an attempt without a result against its agent, unless the agent was lost or our estimate was too low.
+/// Counts an attempt without a result against its agent, if the agent is to blame.
 ///
 /// Tasks never count, because a client could make them fail on purpose.
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
@@ -118,8 +118,8 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
     // A quarantined anchor could no longer settle disputes.
     let is_exempt =
-        !world.jobs[*job].is_verifiable || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
-    if is_exempt || matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed | RequeueReason::Underestimated) {
+        !world.jobs[*job].is_verifiable() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+    if is_exempt || reason.ending().blame != Blame::Agent {
         return;
     }
     if *reason == RequeueReason::Rejected {

@@ -111,6 +111,15 @@ impl Adapter for Fake {
         if self.version == TASKS.version {
             let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
             let tasks = TaskPolicy {
+                consent: Consent {
+                    network: spec["network"] == 1,
+                    secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),
+                    volumes: Vec::new(),
+                },
+                metering: Metering {
+                    time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
+                    grace_period: DurationMs(0),
+                },
                 retries: spec["retries"].as_u64().unwrap_or(0) as u16,
                 max_failures: spec["max_failures"].as_u64(),
                 max_memory_bytes: spec["max_mem_gib"].as_u64().map(|gib| gib << 30),
@@ -120,15 +129,6 @@ impl Adapter for Fake {
                 reproducibility: Reproducibility::Never,
                 allows_speculation: spec["deterministic"] == 1,
                 software: Vec::new(),
-                consent: Some(Consent {
-                    network: spec["network"] == 1,
-                    secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),
-                    volumes: Vec::new(),
-                }),
-                metering: Some(Metering {
-                    time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),
-                    grace_period: DurationMs(0),
-                }),
                 tasks: Some(tasks),
             };
         }

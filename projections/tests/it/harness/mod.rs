@@ -296,7 +296,7 @@ impl Hub {
             EffectId::Check { .. } => unreachable!("result checks are never due"),
             EffectId::Reduce { job: id, version } => {
                 let last = job.stages.len() as u16 - 1;
-                let document = match job.tasks {
+                let document = match job.tasks() {
                     Some(_) => fake::TASKS.document(job.shard_count),
                     None => {
                         self.accumulator(id, last).finish().expect("the fake accumulator always produces a document")

@@ -40,12 +40,12 @@ impl Rows {
                 RetiredChange::Add(_) => {}
             }
         }
-        for (id, job) in world.jobs.iter().filter(|(_, job)| job.tasks.is_some() && job.shard_count > 0) {
+        for (id, job) in world.jobs.iter().filter(|(_, job)| job.has_tasks() && job.shard_count > 0) {
             let count = |has_succeeded| self.of(id).filter(|row| row.has_succeeded == has_succeeded).count() as u64;
             let succeeded = count(true);
             let failed = count(false);
             assert_eq!(
-                (job.succeeded_task_count, job.failed_task_count + job.cancelled_task_count),
+                (job.task_counts().succeeded, job.task_counts().failed + job.task_counts().cancelled),
                 (succeeded, failed),
                 "rows of {id}"
             );

@@ -20,6 +20,7 @@ use forge_event::*;
 use forge_projections::adapter::Reducer;
 use forge_projections::explain::Explainer;
 use forge_projections::replay::{Options, verify};
+use forge_projections::scheduler::ShardState;
 use forge_projections::{RecordedBatch, World};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -139,7 +140,7 @@ impl Driver {
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
                 let bytes = match self.cells_left(job, shards.0[0].first) {
                     _ if byte % 8 == 0 => fake::bad(),
-                    None if self.hub.leader.jobs[job].tasks.is_some() => tasks::result(byte),
+                    None if self.hub.leader.jobs[job].has_tasks() => tasks::result(byte),
                     None => fake::good(byte % 3),
                     Some(cells) => fake::partial(byte % 3, cells),
                 };
@@ -297,11 +298,21 @@ impl Driver {
                 assert_eq!(job.started_count, 0, "{id} has started shards but no scheduler entry");
                 continue;
             };
-            let retries = work.pending_retries().count() as u64;
+            let retries = work.requeued().count() as u64;
             let leased = world.scheduler.leases().of_job(id).filter(|(_, grant)| grant.role.is_work());
             // Several agents may compute one shard.
             let leased: BTreeSet<ShardIndex> = leased.flat_map(|(_, grant)| grant.shards.iter()).collect();
             assert_eq!(job.started_count, leased.len() as u64 + retries, "started shards of {id}");
+            // Each state has to agree with the lease table and with the job's counters.
+            let states = (0..job.shard_count as ShardIndex).map(|shard| (shard, work.state(shard)));
+            let with_lease = states.clone().filter(|(shard, state)| match state {
+                ShardState::Leased | ShardState::Racing(_) => true,
+                ShardState::Batched(batch) => batch.first == *shard,
+                _ => false,
+            });
+            assert_eq!(with_lease.map(|(shard, _)| shard).collect::<BTreeSet<_>>(), leased, "leased shards of {id}");
+            let done_count = states.filter(|(_, state)| **state == ShardState::Done).count();
+            assert_eq!(done_count as u64, job.accepted_count, "finished shards of {id}");
             assert!(
                 !job.is_complete() || world.aggregation.partial_shards().of_job(id).next().is_none(),
                 "{id} is complete but still has partial shards"

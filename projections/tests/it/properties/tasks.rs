@@ -29,7 +29,7 @@ pub fn result(byte: u8) -> Vec<u8> {
 
 /// Returns the request to retry the failed tasks of a job, if it has any and has settled.
 pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
-    let job = hub.leader.jobs.get(id).filter(|job| job.tasks.is_some() && job.shard_count > 0)?;
+    let job = hub.leader.jobs.get(id).filter(|job| job.has_tasks() && job.shard_count > 0)?;
     let pending = hub.rows.pending(id, job.shard_count);
     let is_possible = hub.leader.jobs.is_settled(id) && !pending.is_empty();
     let reuses = Some(Reuse { job: id, pending, as_of: EventIndex(hub.leader.head.events) });
@@ -58,7 +58,7 @@ fn state_does_not_grow_as_tasks_finish() {
     let (mut hub, job, agents) = huge_job(2, 4);
     // Every task fails its first attempt, so that each one has a history for a while.
     let mut size_after = |finished_count: u64| {
-        while hub.leader.jobs[job].succeeded_task_count < finished_count {
+        while hub.leader.jobs[job].task_counts().succeeded < finished_count {
             hub.now = hub.now.after(DurationMs(3000));
             for &agent in &agents {
                 let results = (hub.position(agent) + 1..).zip(hub.leases(agent)).map(|(position, lease)| {
@@ -93,14 +93,12 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     }
     assert_eq!(hub.leases(agent), []);
 
-    // They run on an agent with room to spare. It gets new tasks only once one of them has a result.
+    // New tasks follow as soon as the retries have found agents.
     let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
     let provider = hub.leader.agents[agent].provider;
     let others: Vec<AgentId> = (0..5).map(|_| hub.agent(provider)).collect();
     hub.batch(others.iter().map(|other| hub.joined(*other, NodeId(1), 4096, capabilities.clone())).collect()).unwrap();
+    assert_eq!(hub.leader.jobs[job].in_flight_count, 0);
     hub.advance(250, |_| ());
-    assert_eq!(hub.leader.jobs[job].in_flight_count, 16_384);
-    let (holder, grant) = hub.leader.scheduler.leases().of_job(job).next().expect("the tasks are running");
-    hub.batch(vec![hub.received(holder, job, 2, Runs::one(grant.shards.0[0].first), fake::good(1))]).unwrap();
-    assert!(hub.leader.jobs[job].in_flight_count > 16_384, "new tasks should have started");
+    assert_eq!(hub.leader.jobs[job].in_flight_count, 6 * 4096);
 }

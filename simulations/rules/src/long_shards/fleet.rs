@@ -147,8 +147,7 @@ impl Fleet {
 
     /// Returns the number of shards that are waiting for their first attempt.
     pub fn backlog(&self) -> u64 {
-        let runs = self.hub.world.scheduler.all_work().flat_map(|(_, work)| &work.unassigned);
-        runs.map(|run| u64::from(run.last - run.next) + 1).sum()
+        self.hub.world.scheduler.all_work().map(|(_, work)| work.untouched_count()).sum()
     }
 
     /// Returns how long an agent has held a shard of a job, if it holds one.

@@ -110,7 +110,7 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         (job, known) if known.submitted.kind == python::KIND => Ok((job, known.project())),
         (job, known) => {
             let detail = format!("job {job} has no values, because its kind is `{}`", known.submitted.kind);
-            let route = if known.tasks.is_some() { "tasks" } else { "result" };
+            let route = if known.has_tasks() { "tasks" } else { "result" };
             Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")))
         }
     })?;

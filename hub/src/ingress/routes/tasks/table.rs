@@ -56,7 +56,7 @@ impl TaskTable {
     pub fn of(request: &ApiRequest, view: &View, id: &str) -> Result<TaskTable, Problem> {
         view.read(|world| {
             let (id, job) = request.job(world, id)?;
-            if job.tasks.is_none() {
+            if !job.has_tasks() {
                 let detail = format!("job {id} has no tasks, because its kind is `{}`", job.submitted.kind);
                 return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{id}/shards")));
             }

@@ -53,7 +53,7 @@ impl Cursor {
         }
         Some((
             job.folded_count.saturating_sub(self.task_count),
-            job.shard_count - job.folded_count + u64::from(job.accepts_tasks),
+            job.shard_count - job.folded_count + u64::from(job.accepts_tasks()),
         ))
     }
 }
@@ -103,7 +103,7 @@ impl ValuePage {
         }
         // The last value need not wait for the job's end, which takes further commits.
         let has_all =
-            !rows.table.job.accepts_tasks && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
+            !rows.table.job.accepts_tasks() && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
         Ok(ValuePage { frames, streamed, next: (can_continue && !has_all).then_some(cursor) })
     }
 }

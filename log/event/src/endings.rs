@@ -1,0 +1,205 @@
+//! Every way in which an attempt can end without finishing its shard, and what follows from each.
+//!
+//! The rules look up [`RequeueReason::ending`], and the table in the manual's page on attempts is generated from it.
+
+use crate::named;
+
+/// Declares [`RequeueReason`] together with the [`Ending`] of each variant.
+macro_rules! endings {
+    ($(#[doc = $meaning:literal] $reason:ident = $name:tt: $blame:ident, $limit:ident, $payer:ident, $next:ident;)*) => {
+        named! {
+            /// How an attempt ended, if it did not finish its shard.
+            pub enum RequeueReason {
+                $(#[doc = $meaning] $reason = $name,)*
+            }
+        }
+
+        impl RequeueReason {
+            /// Returns this reason's row in the table of endings.
+            pub const fn ending(self) -> Ending {
+                match self {
+                    $(RequeueReason::$reason => Ending {
+                        meaning: $meaning.trim_ascii(),
+                        blame: Blame::$blame,
+                        limit: AttemptLimit::$limit,
+                        payer: Payer::$payer,
+                        next: NextAttempt::$next,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+endings! {
+    //                                         Blame    Limit        Payer     Next attempt
+    /// The program failed or timed out.
+    TaskFailed = "task-failed":                Program, Retries,     Client,   Elsewhere;
+    /// The program ran out of memory, and gets twice as much.
+    OutOfMemory = "out-of-memory":             Program, Memory,      Client,   AtOnce;
+
+    /// The agent could not start the program or compute the shard.
+    Failed = "failed":                         Agent,   Attempts,    Provider, Elsewhere;
+    /// The result failed validation.
+    Rejected = "rejected":                     Agent,   Attempts,    Provider, Elsewhere;
+    /// The agent stopped reporting on the attempt, or exceeded its allowance.
+    Expired = "expired":                       Agent,   Attempts,    Provider, Elsewhere;
+    /// The agent reported a preemption after the task had reached their limit.
+    PreemptedTooOften = "preempted-too-often": Agent,   Attempts,    Provider, Elsewhere;
+    /// The agent's disk was full.
+    DiskFull = "disk-full":                    Agent,   FullDisks,   Provider, Elsewhere;
+    /// The agent did not sign a shard's result in time.
+    Voided = "voided":                         Agent,   Unlimited,   Provider, AtOnceElsewhere;
+    /// The result came from an agent that was proven wrong, or was aggregated with that agent's results.
+    Recalled = "recalled":                     Agent,   Unlimited,   Provider, AtOnce;
+
+    /// A shard of a built-in kind exceeded its estimated memory or scratch space, and gets twice as much.
+    Underestimated = "underestimated":         Hub,     Unlimited,   Provider, AtOnce;
+    /// The outputs of a batch of calls were refused together, so each call runs alone.
+    Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
+    /// Another attempt finished first, or was still running when this one was preempted.
+    Raced = "raced":                           Hub,     Unlimited,   Provider, Never;
+    /// The agent was too busy to start the task, or was leaving.
+    HandedBack = "handed-back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
+    /// The task had not started, and an idle agent could start it sooner.
+    Moved = "moved":                           Hub,     Moves,       Nobody,   AtOnce;
+
+    /// The agent crashed during the attempt.
+    Crashed = "crashed":                       Nobody,  Attempts,    Provider, Elsewhere;
+    /// The agent disconnected and did not return in time.
+    Revoked = "revoked":                       Nobody,  Unlimited,   Provider, AtOnce;
+    /// The agent stopped the task because it was shutting down.
+    Preempted = "preempted":                   Nobody,  Preemptions, Client,   AtOnce;
+    /// The program saved its state, from which the next attempt resumes.
+    Checkpointed = "checkpointed":             Nobody,  TimeLimit,   Client,   AtOnce;
+    /// The project or the agent's owner withdrew their consent.
+    Disallowed = "disallowed":                 Nobody,  Unlimited,   Client,   AtOnce;
+    /// The job ran out of credits.
+    Unfunded = "unfunded":                     Nobody,  Unlimited,   Client,   AtOnce;
+    /// The task was cancelled, or its job ended.
+    Cancelled = "cancelled":                   Nobody,  Unlimited,   Client,   Never;
+}
+
+/// The consequences of one way in which an attempt can end.
+///
+/// # Examples
+/// ```
+/// use forge_event::{AttemptLimit, Blame, RequeueReason};
+///
+/// let ending = RequeueReason::Expired.ending();
+/// assert_eq!(ending.blame, Blame::Agent);
+/// assert_eq!(ending.limit, AttemptLimit::Attempts);
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ending {
+    /// One sentence for the manual.
+    pub meaning: &'static str,
+    pub blame: Blame,
+    pub limit: AttemptLimit,
+    pub payer: Payer,
+    pub next: NextAttempt,
+}
+
+named! {
+    /// Who is held responsible for the end of an attempt.
+    pub enum Blame {
+        Program = "program",
+        /// Repeated blame excludes the agent from a job with tasks, or lowers its trust level.
+        Agent = "agent",
+        /// The hub's estimate or placement did not work out.
+        Hub = "hub",
+        Nobody = "nobody",
+    }
+}
+
+named! {
+    /// The limit that an ended attempt counts against. Each shard has its own count for each limit.
+    pub enum AttemptLimit {
+        /// The job's `retries`.
+        Retries = "retries",
+        /// The job's `max_memory`.
+        Memory = "max_memory",
+        /// The task's time limit.
+        TimeLimit = "time_limit",
+        /// The job's `max_attempts`.
+        Attempts = "max_attempts",
+        FullDisks = "full disks",
+        Preemptions = "preemptions",
+        HandBacks = "hand-backs",
+        Moves = "moves",
+        Unlimited = "nothing",
+    }
+}
+
+impl AttemptLimit {
+    /// Returns the count that the limit allows, or `None` if that is not the same for all jobs.
+    pub const fn fixed_count(self) -> Option<u16> {
+        match self {
+            // With their backoff, these take about five minutes, in which other shards may free the space.
+            AttemptLimit::FullDisks => Some(16),
+            AttemptLimit::Preemptions => Some(20),
+            AttemptLimit::HandBacks => Some(32),
+            // Estimates can be wrong, as when the hub's own link is the bottleneck.
+            AttemptLimit::Moves => Some(2),
+            _ => None,
+        }
+    }
+}
+
+named! {
+    /// Who bears the cost of the time that an attempt has run.
+    pub enum Payer {
+        /// The job is charged for that time, if its shards are tasks.
+        Client = "client",
+        /// The agent has worked without pay.
+        Provider = "provider",
+        /// Nothing has run.
+        Nobody = "nobody",
+    }
+}
+
+named! {
+    /// When and where a shard is tried again, if its limit allows that.
+    pub enum NextAttempt {
+        AtOnce = "at once",
+        AtOnceElsewhere = "at once, elsewhere",
+        AfterBackoff = "after a backoff",
+        Elsewhere = "after a backoff, elsewhere",
+        Never = "never",
+    }
+}
+
+impl NextAttempt {
+    pub fn has_backoff(self) -> bool {
+        matches!(self, NextAttempt::AfterBackoff | NextAttempt::Elsewhere)
+    }
+
+    /// Returns whether the next attempt prefers another agent.
+    pub fn avoids_agent(self) -> bool {
+        matches!(self, NextAttempt::AtOnceElsewhere | NextAttempt::Elsewhere)
+    }
+}
+
+impl RequeueReason {
+    /// Returns whether users see the lease as an attempt. Work that was taken back unstarted is none.
+    pub fn is_attempt(self) -> bool {
+        self.ending().payer != Payer::Nobody
+    }
+
+    /// Returns whether work was lost on the agent's side, which lowers that agent's rank and counts as a failed attempt.
+    pub fn is_failure(self) -> bool {
+        let ending = self.ending();
+        ending.payer == Payer::Provider && ending.blame != Blame::Hub
+    }
+
+    /// Returns whether the attempt produced an accepted result, which is not its task's last.
+    pub fn follows_result(self) -> bool {
+        use RequeueReason::*;
+        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed)
+    }
+
+    /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.
+    pub fn leaves_checkpoints(self) -> bool {
+        matches!(self, RequeueReason::Expired | RequeueReason::Revoked | RequeueReason::Crashed)
+    }
+}

@@ -1,0 +1,72 @@
+//! What sets a job of tasks apart from a job of a built-in kind.
+
+use super::TaskTimes;
+use crate::adapter::{ExecutionPolicy, TaskPolicy};
+use alloc::string::String;
+use alloc::sync::Arc;
+use serde::{Deserialize, Serialize};
+
+/// How a job's shards run, with the state that only this way of running needs.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub enum Execution {
+    /// The shards run our code. They are priced by a cost model, verified, and reduced to one result.
+    BuiltIn {
+        /// Whether all honest agents return identical bytes for a shard.
+        is_reproducible: bool,
+        /// Otherwise, the software builds that compute and check all shards, which are those of the job's first agent.
+        builds: Arc<[String]>,
+    },
+    /// The shards run the client's code. They need consent, are charged by time, and each have their own outcome.
+    Tasks(Tasks),
+}
+
+/// The state of a job of tasks.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Tasks {
+    pub policy: TaskPolicy,
+    /// Whether the job was submitted as open, and has not been closed.
+    pub accepts_more: bool,
+    /// Whether the job has tasks to start, but its escrow does not cover the next one.
+    pub is_starved: bool,
+    pub times: TaskTimes,
+    pub counts: TaskCounts,
+}
+
+/// The number of a job's finished tasks, by what their rows say.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct TaskCounts {
+    /// Tasks that succeeded, including reused ones.
+    pub succeeded: u64,
+    pub failed: u64,
+    /// Tasks that were cancelled one by one.
+    pub cancelled: u64,
+}
+
+impl Execution {
+    /// Returns the state of a job that has just been submitted.
+    pub fn new(policy: ExecutionPolicy, is_open: bool) -> Execution {
+        match policy.tasks {
+            None => Execution::BuiltIn { is_reproducible: policy.is_bit_exact(), builds: Arc::default() },
+            Some(policy) => Execution::Tasks(Tasks {
+                policy,
+                accepts_more: is_open,
+                is_starved: false,
+                times: TaskTimes::default(),
+                counts: TaskCounts::default(),
+            }),
+        }
+    }
+
+    /// Stops the job from accepting further tasks, if it did.
+    pub(super) fn close(&mut self) {
+        if let Execution::Tasks(tasks) = self {
+            tasks.accepts_more = false;
+        }
+    }
+}
+
+impl Default for Execution {
+    fn default() -> Execution {
+        Execution::new(ExecutionPolicy::PURE, false)
+    }
+}

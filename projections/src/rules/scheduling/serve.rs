@@ -1,0 +1,210 @@
+//! Serving the queue: new work and retries get agents in fair-share order.
+//!
+//! When shards do not fit, agents are withheld for them: work further back in line may not reserve anything there, or a
+//! stream of small shards would starve a large one. Prefetched shards may still use the idle cores.
+//!
+//! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and the
+//! queue's index skips everything else.
+
+use super::assign::{agents_to_withhold, assign_batches, even_share, has_builds, place, startable_count};
+use super::crashes;
+use super::retry::candidates;
+use crate::demand::Demand;
+use crate::rules::decide::Decider;
+use crate::rules::jobs::apply::startable_shards;
+use crate::scheduler::{Part, Place, RetryKey, Room, Shape};
+use alloc::collections::{BTreeMap, BinaryHeap};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardIndex};
+
+/// Maximum number of batches in one event, which lists each of them.
+const BATCHES_MAX: u64 = 256;
+
+/// What one pass over the queue has learnt about a shape. Agents only get fuller during a pass, so it stays true.
+struct Lane {
+    /// The sizes that are still worth trying.
+    room: Room,
+    /// The sizes for which agents have been withheld.
+    blocked: Vec<Resources>,
+    /// The parts that have had a miss, each with the retry at which to go on, if there is one.
+    resume_at: BTreeMap<(JobId, Part), Option<RetryKey>>,
+}
+
+/// What the queue's next entry gets.
+enum Offer {
+    /// Leases of `batch_size` shards each, which start with `shards`.
+    Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
+    /// No agent has room for this size, so these agents are kept free for it.
+    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<RetryKey> },
+    /// The part has nothing that can start.
+    Nothing,
+}
+
+/// Serves the queue, and calls `cut_in` before the first untouched shard is assigned.
+///
+/// That is the turn of spot checks and speculative attempts, which have no place in the queue. They must not be starved by
+/// new work, but may not take the agents that the work at the head of the line is waiting for.
+pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
+    let is_complete = pass(d, false);
+    let withheld_for_queue = d.withheld.clone();
+    let index = d.world.batch.index;
+    cut_in(d);
+    if !is_complete || d.world.batch.index != index {
+        // The second pass withholds these agents again when it comes to their work.
+        d.withheld.retain(|id| !withheld_for_queue.contains(id));
+        pass(d, true);
+    }
+}
+
+/// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
+fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
+    if !d.world.scheduler.workers().any_ready() {
+        return true;
+    }
+    let shapes = d.world.scheduler.queue().shapes();
+    let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
+    // Each shape is listed under a place that is no later than that of its next entry.
+    let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
+    let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
+    while let Some(Reverse((_, shape))) = line.pop().filter(|_| d.world.scheduler.workers().any_ready()) {
+        let lane = lanes.entry(shape).or_insert(Lane {
+            room: Room::UNLIMITED,
+            blocked: Vec::new(),
+            resume_at: BTreeMap::new(),
+        });
+        if lane.room.is_empty() {
+            continue;
+        }
+        let has_more = |job, part| lane.resume_at.get(&(job, part)) != Some(&None);
+        let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &has_more) else { continue };
+        let is_first = line.peek().is_none_or(|Reverse((other, _))| next <= *other);
+        line.push(Reverse((next, shape)));
+        if !is_first {
+            continue;
+        }
+        if !d.may_assign() {
+            break;
+        }
+
+        let Place { job, part, .. } = next;
+        match offer(d, lane, job, part) {
+            Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
+            Offer::Leases { agent, shards, batch_size, attempt } => {
+                let last_shape = d.world.scheduler.queue().shapes_of(job).last();
+                d.assignable -= shards.count();
+                assign_batches(d, job, agent, (shards, batch_size), attempt, Role::Work);
+                // The job's next untouched shards may belong to another stage, or have been held back by its retries.
+                if let Some(new) =
+                    d.world.scheduler.queue().shapes_of(job).last().filter(|new| Some(*new) != last_shape)
+                {
+                    lanes.remove(&new);
+                    line.push(Reverse((Place::default(), new)));
+                }
+            }
+            Offer::Withhold { agents, size, resume_at } => {
+                if !agents.is_empty() {
+                    lane.blocked.push(size);
+                }
+                d.withheld.extend(agents);
+                lane.resume_at.insert((job, part), resume_at);
+                let scheduler = &d.world.scheduler;
+                lane.room = scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &lane.blocked);
+            }
+            Offer::Nothing => drop(lane.resume_at.insert((job, part), None)),
+        }
+    }
+    true
+}
+
+fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
+    match (startable_count(d.world, job).min(d.assignable), part) {
+        (0, _) => Offer::Nothing,
+        (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max),
+        (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
+    }
+}
+
+/// Finds an agent for up to `count_max` leases of a job's next untouched shards.
+fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> Offer {
+    let world = &*d.world;
+    let job = &world.jobs[id];
+    let work = world.scheduler.work(id).expect("a queued job is open");
+    let run = work.untouched().next().expect("the part is queued");
+    let first = run.first;
+    let stage = job.stage_of(first).expect("queued shards are planned");
+    let demand = &*stage.demand_of(first);
+    let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
+        let agents = agents_to_withhold(d, demand, work.untouched_count(), &lane.blocked, has_builds(d, id, demand));
+        return Offer::Withhold { agents, size: demand.resources(), resume_at: None };
+    };
+
+    let share = even_share(world, demand, work.untouched_count());
+    let alike = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
+    let per_core = share.div_ceil(world.scheduler.workers()[agent].capacity.cores.into());
+    let batch_size = alike.min(per_core).min(job.batch_size().into()) as u32;
+    let count = (alike / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
+    let shards = match batch_size {
+        1 => Runs::span(first, first + (count - 1) as u32),
+        _ => Runs::ascending((0..count.min(BATCHES_MAX) as u32).map(|at| first + at * batch_size)),
+    };
+    let attempt = world.verification.recalls().attempt_offset(id, first) + 1;
+    Offer::Leases { agent, shards, batch_size, attempt }
+}
+
+/// Finds an agent for the next retry of a part, and for up to `count_max - 1` others that are just like it.
+fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max: u64) -> Offer {
+    let world = &*d.world;
+    let job = &world.jobs[id];
+    let work = world.scheduler.work(id).expect("a queued job is open");
+    let from = lane.resume_at.get(&(id, part)).copied().flatten().unwrap_or_default();
+    let mut retries = work.retries(part, from, &lane.room).peekable();
+    let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
+    let demand = &*work.demand(job, first);
+    let terms = |shard| {
+        let history = work.history(shard);
+        let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
+        let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
+        (numbers, &history.setbacks, avoids_until, job.time_limit(shard), work.demand(job, shard).resources())
+    };
+    let first_terms = terms(first);
+    let is_alike = |&(at, shard): &RetryKey| at == ready_at && terms(shard) == first_terms;
+    let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
+
+    let may_retry = may_retry(d, id, first, demand);
+    if let Some((agent, room)) = place(d, (id, first), demand, &may_retry) {
+        let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
+        return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
+    }
+    let has_builds = has_builds(d, id, demand);
+    let is_eligible = |agent| may_retry(agent) && has_builds(agent);
+    let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
+    // If the size is what rules these retries out, the narrower search skips them all without visiting them.
+    let is_restricted = place(d, (id, first), demand, |_| true).is_some();
+    let last = if is_restricted { alike.last().unwrap_or(first) } else { first };
+    Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
+}
+
+/// Returns a test of whether a queued shard's history allows an agent to have its next attempt.
+fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> impl Fn(AgentId) -> bool {
+    let world = &*d.world;
+    let work = world.scheduler.work(id).expect("a queued job is open");
+    let setbacks = &work.history(shard).setbacks;
+    let avoids_until = work.wait(shard).expect("the shard is queued").avoids_until;
+    let is_witness = crashes::witnesses(world, id, shard);
+    // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
+    // would get the shard back for ever, so the shard waits for any other that could run it.
+    let is_staller = move |agent| {
+        setbacks.stallers().any(|staller| staller == agent)
+            && world.scheduler.workers()[agent].reservation_for(demand) != Resources::NONE
+    };
+    let has_alternative = setbacks.stallers().any(is_staller)
+        && candidates(world, id, shard).any(|agent| !is_staller(agent) && is_witness(agent));
+    move |agent| {
+        if world.at < avoids_until && setbacks.failed_by.contains(&agent) {
+            d.wake_at(avoids_until);
+            return false;
+        }
+        is_witness(agent) && !(has_alternative && is_staller(agent))
+    }
+}

@@ -1,0 +1,168 @@
+//! What a shard's earlier attempts mean for its next one.
+
+use crate::demand::{Demand, Sharing};
+use alloc::borrow::Cow;
+use alloc::vec::Vec;
+use forge_event::{AgentId, AttemptLimit, AttemptNumber, Digest, DurationMs, RequeueReason, Resources};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of agents that are remembered as having failed a shard.
+pub(crate) const AVOID_COUNT_MAX: usize = 4;
+/// The first backoff of a shard. Each further one is twice as long.
+const BACKOFF_MS: u64 = 250;
+const BACKOFF_MS_MAX: u64 = 30_000;
+/// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that happens.
+const PROGRESS_MIN: DurationMs = DurationMs(60_000);
+
+/// The summary of a shard's ended attempts. The attempts themselves are kept on disk.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct History {
+    /// The highest number of a lease that has ended or is speculative, or 0 if there is none.
+    pub last_attempt: AttemptNumber,
+    /// The number of ended attempts that count against each limit, in the order of [`AttemptLimit::ALL`].
+    counts: [u16; AttemptLimit::ALL.len()],
+    /// The number of leases that users do not see as attempts.
+    unstarted_count: AttemptNumber,
+    backoff_count: u8,
+    /// What further attempts reserve, if the shard has needed more than its stage's demand.
+    pub(crate) raised: Option<Resources>,
+    pub(crate) checkpoint: Option<SavedState>,
+    /// How much of a task's time limit its checkpoints have used since the program last failed.
+    pub(crate) used_time: DurationMs,
+    has_seen_crash: bool,
+    pub setbacks: Setbacks,
+}
+
+/// Where and how a shard has gone wrong since its last result. Each list starts with its most recent entry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Setbacks {
+    /// The agents that have failed the shard.
+    pub failed_by: Vec<AgentId>,
+    /// The agents that have crashed while they were running the shard.
+    pub crashed: Vec<AgentId>,
+    /// The attempts that were lost with their agents, which may yet return or report a crash.
+    pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
+    /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
+    pub overruns: u32,
+}
+
+/// The blob from which a task's next attempt resumes.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub(crate) struct SavedState {
+    pub digest: Digest,
+    /// The blob's size, if the attempt is known to have uploaded it. Only then is the blob deleted before its job is.
+    pub uploaded_bytes: Option<u64>,
+}
+
+/// The history of a shard that has had at most its first attempt.
+pub(super) static EMPTY: History = History {
+    last_attempt: 0,
+    counts: [0; _],
+    unstarted_count: 0,
+    backoff_count: 0,
+    raised: None,
+    checkpoint: None,
+    used_time: DurationMs(0),
+    has_seen_crash: false,
+    setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
+};
+
+impl History {
+    /// Returns the number of ended attempts that count against a limit.
+    pub fn count(&self, limit: AttemptLimit) -> u16 {
+        self.counts[limit as usize]
+    }
+
+    /// Returns whether the shard has reached a limit with a [fixed count](AttemptLimit::fixed_count).
+    pub(crate) fn has_reached(&self, limit: AttemptLimit) -> bool {
+        limit.fixed_count().is_some_and(|max| self.count(limit) >= max)
+    }
+
+    /// Returns the number under which users see a lease that is live or has just ended.
+    pub fn attempt_number(&self, lease_attempt: AttemptNumber) -> AttemptNumber {
+        lease_attempt.saturating_sub(self.unstarted_count)
+    }
+
+    /// Turns the demand of the shard's first attempt into that of its next.
+    pub(super) fn adjust<'d>(&self, mut demand: Cow<'d, Demand>) -> Cow<'d, Demand> {
+        if let Some(raised) = self.raised {
+            let required = &mut demand.to_mut().required;
+            required.mem_bytes_min = raised.memory_bytes;
+            required.scratch_bytes_min = raised.scratch_bytes;
+        }
+        if self.setbacks.is_suspect() {
+            demand.to_mut().sharing = Sharing::Exclusive;
+        }
+        demand
+    }
+
+    /// Adds an attempt after which the shard is requeued, and returns how long the next one has to wait.
+    pub(super) fn add(&mut self, agent: AgentId, attempt: AttemptNumber, reason: RequeueReason) -> DurationMs {
+        let ending = reason.ending();
+        self.counts[ending.limit as usize] = self.count(ending.limit).saturating_add(1);
+        // A speculative attempt may have been shown with a later number, which must not be used twice.
+        if !reason.is_attempt() && attempt >= self.last_attempt {
+            self.unstarted_count += 1;
+        }
+        self.last_attempt = self.last_attempt.max(attempt);
+        match reason {
+            RequeueReason::Revoked => remember(&mut self.setbacks.lost, (agent, attempt)),
+            RequeueReason::Expired => self.setbacks.overruns += 1,
+            RequeueReason::TaskFailed => self.used_time = DurationMs(0),
+            _ => {}
+        }
+        if ending.next.avoids_agent() {
+            remember(&mut self.setbacks.failed_by, agent);
+        }
+        if !ending.next.has_backoff() {
+            return DurationMs(0);
+        }
+        let backoff_ms = BACKOFF_MS << self.backoff_count;
+        self.backoff_count += u8::from(backoff_ms < BACKOFF_MS_MAX);
+        DurationMs(backoff_ms.min(BACKOFF_MS_MAX))
+    }
+
+    /// Makes the shard a suspect in the crash of an agent. In a sandbox, its first crash is more likely to be a reboot.
+    pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
+        if self.has_seen_crash || !is_sandboxed {
+            remember(&mut self.setbacks.crashed, agent);
+        }
+        self.has_seen_crash = true;
+    }
+
+    /// Adopts the checkpoint of an attempt that has run for `duration`. Returns the checkpoint that is no longer needed.
+    pub(crate) fn add_checkpoint(&mut self, saved: SavedState, duration: DurationMs) -> Option<SavedState> {
+        self.used_time.0 = self.used_time.0.saturating_add(duration.0);
+        if duration >= PROGRESS_MIN {
+            self.counts[AttemptLimit::Preemptions as usize] = 0;
+        }
+        self.checkpoint.replace(saved).filter(|old| old.digest != saved.digest)
+    }
+}
+
+impl Setbacks {
+    /// Returns whether the shard may have crashed an agent, and therefore runs alone.
+    pub fn is_suspect(&self) -> bool {
+        !self.crashed.is_empty()
+    }
+
+    /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and those
+    /// that were lost with it more than once.
+    pub fn stallers(&self) -> impl Iterator<Item = AgentId> {
+        let lost = || self.lost.iter().map(|(agent, _)| *agent);
+        let lost_again = lost().filter(move |agent| lost().filter(|other| other == agent).count() > 1);
+        self.failed_by.iter().copied().filter(|_| self.overruns > 0).chain(lost_again)
+    }
+
+    /// Forgets that an attempt was lost, because its agent has returned and accounted for it.
+    pub(crate) fn forget_loss(&mut self, agent: AgentId, attempt: AttemptNumber) {
+        self.lost.retain(|lost| *lost != (agent, attempt));
+    }
+}
+
+/// Puts `item` first in a list of at most [`AVOID_COUNT_MAX`] distinct items.
+fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
+    list.retain(|known| *known != item);
+    list.insert(0, item);
+    list.truncate(AVOID_COUNT_MAX);
+}

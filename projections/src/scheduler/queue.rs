@@ -1,0 +1,393 @@
+//! The queue, in which new work and retries wait together.
+//!
+//! The order is hierarchical start-time fair queueing (Goyal, Vin and Cheng 1996): between projects, between the people in
+//! a project, and between one person's jobs. Virtual time advances by the work received divided by the weight, and the
+//! lowest virtual time is served next. People weigh the same, and a job's weight is 2 to the power of its priority.
+//!
+//! The queue is indexed by [shape](Demand::shape) and by size, so a search does not visit work that cannot fit.
+
+use crate::collections::{Bound, CowMap, Interner};
+use crate::demand::Demand;
+use crate::digest::impl_root;
+use alloc::borrow::Cow;
+use alloc::vec::Vec;
+use forge_event::{Digest, JobId, ProjectId, Resources};
+use serde::{Deserialize, Serialize};
+
+/// The virtual time of one unit of work at weight 1.
+const STRIDE: u128 = 1 << 32;
+/// Maximum number of sizes that a [`Room`] tells apart. Beyond that it overstates the room, which costs only time.
+const ROOM_SIZES_MAX: usize = 64;
+
+/// The number of a [shape](Demand::shape).
+pub(crate) type Shape = u32;
+
+/// Waiting shards of one job that have the same shape. Within a job, the parts are served in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub(crate) enum Part {
+    Retries {
+        stage: u16,
+        are_suspect: bool,
+    },
+    #[default]
+    Untouched,
+}
+
+/// The least amount of each resource that some waiting work needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Smallest(pub Resources);
+
+impl Bound<Resources> for Smallest {
+    fn of(size: &Resources) -> Smallest {
+        Smallest(*size)
+    }
+
+    fn merge(self, other: Smallest) -> Smallest {
+        Smallest(self.0.at_most(other.0))
+    }
+}
+
+/// The sizes that a search of the queue is interested in: anything up to one of the listed ones.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Room(Cow<'static, [Resources]>);
+
+impl Room {
+    pub const UNLIMITED: Room = Room(Cow::Borrowed(&[Resources::MAX]));
+
+    pub fn fits(&self, size: Resources) -> bool {
+        self.0.iter().any(|largest| largest.covers(size))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Makes room for anything up to this size.
+    pub fn add(&mut self, size: Resources) {
+        if self.fits(size) {
+            return;
+        }
+        let sizes = self.0.to_mut();
+        sizes.retain(|known| !size.covers(*known));
+        match sizes.get_mut(ROOM_SIZES_MAX - 1) {
+            Some(last) => *last = last.at_least(size),
+            None => sizes.push(size),
+        }
+    }
+}
+
+/// Stands for the name of a job's [owner](crate::tenants::Tenants::owner).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+struct Owner(u64);
+
+/// The place of a part of a job in the queue. The lowest is served first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct Place {
+    project_time: u128,
+    pub project: ProjectId,
+    owner_time: u128,
+    owner: Owner,
+    job_time: u128,
+    pub job: JobId,
+    pub part: Part,
+}
+
+/// The members `M` that share what each group `G` receives. A member can be waiting with several shapes at once.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+struct Level<G: Ord + Copy, M: Ord + Copy> {
+    /// The waiting members of each shape and group, by the virtual time at which they were listed. A member that has
+    /// been served in another shape since is not moved, so that a charge does not have to visit all of its shapes.
+    waiting: CowMap<((Shape, G), (u128, M)), ()>,
+    /// The virtual time under which each member is listed in `waiting`.
+    listed_at: CowMap<(Shape, G, M), u128>,
+    times: CowMap<(G, M), u128>,
+    /// The highest virtual time at which one of each group's members was served.
+    clocks: CowMap<G, u128>,
+}
+
+type Projects = Level<(), ProjectId>;
+type Owners = Level<ProjectId, Owner>;
+
+impl_root!(Projects { waiting, listed_at, times, clocks });
+impl_root!(Owners { waiting, listed_at, times, clocks });
+
+impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
+    fn time(&self, group: G, member: M) -> u128 {
+        self.times.get(&(group, member)).copied().unwrap_or(0)
+    }
+
+    fn members(&self, shape: Shape, group: G) -> impl Iterator<Item = (u128, M)> {
+        self.waiting.of((shape, group)).map(|(listed, ())| *listed)
+    }
+
+    /// Returns what `find` returns for the member with the lowest virtual time for which it finds anything.
+    fn first(&self, shape: Shape, group: G, find: impl Fn(u128, M) -> Option<Place>) -> Option<Place> {
+        let mut best: Option<((u128, M), Place)> = None;
+        for listed @ (_, member) in self.members(shape, group) {
+            // Virtual time only advances, so no member is ahead of where it is listed.
+            if best.is_some_and(|(lowest, _)| lowest < listed) {
+                break;
+            }
+            let time = self.time(group, member);
+            if best.is_none_or(|(lowest, _)| (time, member) < lowest)
+                && let Some(place) = find(time, member)
+            {
+                best = Some(((time, member), place));
+            }
+        }
+        best.map(|(_, place)| place)
+    }
+
+    fn list(&mut self, shape: Shape, group: G, member: M) {
+        let time = self.time(group, member);
+        let key = |time| ((shape, group), (time, member));
+        match self.listed_at.insert((shape, group, member), time) {
+            Some(old) => self.waiting.rekey(&key(old), key(time)),
+            None => self.waiting.set_member(key(time), true),
+        }
+    }
+
+    fn unlist(&mut self, shape: Shape, group: G, member: M) {
+        if let Some(time) = self.listed_at.remove(&(shape, group, member)) {
+            self.waiting.remove(&((shape, group), (time, member)));
+        }
+    }
+
+    /// Advances a member to the virtual time of its first rival or, if it has none, to its group's clock.
+    fn catch_up(&mut self, group: G, member: M, rival_time: Option<u128>) {
+        let floor = rival_time.or(self.clocks.get(&group).copied()).unwrap_or(0);
+        if self.time(group, member) < floor {
+            self.times.insert((group, member), floor);
+        }
+    }
+
+    fn charge(&mut self, group: G, member: M, elapsed: u128) {
+        let time = self.times.get_or_default((group, member));
+        let clock = self.clocks.get_or_default(group);
+        *clock = (*clock).max(*time);
+        *time += elapsed;
+    }
+}
+
+/// One person's entries of one shape. Untouched work is listed apart, because a project's quota holds back only that.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+struct List {
+    shape: Shape,
+    project: ProjectId,
+    owner: Owner,
+    is_untouched: bool,
+}
+
+/// An entry's list, the virtual time of its job, the job and the part.
+type Key = (List, u128, JobId, Part);
+
+/// A waiting part of a job.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+struct Entry {
+    part: Part,
+    shape: Shape,
+    /// A lower bound on what the next shard of the part needs.
+    size: Resources,
+}
+
+/// An admitted job, whether or not it has anything waiting.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+struct Member {
+    project: ProjectId,
+    owner: Owner,
+    priority: u8,
+    /// The job's virtual time, which is 0 until it first has an entry.
+    time: u128,
+    entries: Vec<Entry>,
+}
+
+impl Member {
+    fn key(&self, job: JobId, entry: &Entry) -> Key {
+        let is_untouched = entry.part == Part::Untouched;
+        let list = List { shape: entry.shape, project: self.project, owner: self.owner, is_untouched };
+        (list, self.time, job, entry.part)
+    }
+}
+
+/// All work that is waiting for an agent.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub(crate) struct Queue {
+    shapes: Interner<Demand>,
+    projects: Projects,
+    /// Projects at their quota of running shards. Their retries already count towards it, and so may start.
+    throttled: CowMap<ProjectId, ()>,
+    owners: Owners,
+    jobs: CowMap<JobId, Member>,
+    /// The highest virtual time at which one of each person's jobs was served.
+    job_clocks: CowMap<(ProjectId, Owner), u128>,
+    /// The size of each entry, in the order of service.
+    entries: CowMap<Key, Resources, Smallest>,
+}
+
+impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; shapes });
+
+/// What a search of the queue is looking for.
+struct Search<'a> {
+    shape: Shape,
+    room: &'a Room,
+    is_wanted: &'a dyn Fn(JobId, Part) -> bool,
+}
+
+impl Queue {
+    pub fn shapes(&self) -> &Interner<Demand> {
+        &self.shapes
+    }
+
+    /// Returns the shapes with which a job is waiting, starting with that of its next shard.
+    pub fn shapes_of(&self, job: JobId) -> impl Iterator<Item = Shape> {
+        self.jobs.get(&job).into_iter().flat_map(|member| &member.entries).map(|entry| entry.shape)
+    }
+
+    pub fn is_throttled(&self, project: ProjectId) -> bool {
+        self.throttled.contains(&project)
+    }
+
+    /// Returns the first entry of a shape that fits into `room` and that `is_wanted`.
+    pub fn first(&self, shape: Shape, room: &Room, is_wanted: &dyn Fn(JobId, Part) -> bool) -> Option<Place> {
+        let search = Search { shape, room, is_wanted };
+        self.projects.first(shape, (), |project_time, project| {
+            Some(Place { project_time, ..self.first_of_project(&search, project)? })
+        })
+    }
+
+    fn first_of_project(&self, search: &Search<'_>, project: ProjectId) -> Option<Place> {
+        self.owners.first(search.shape, project, |owner_time, owner| {
+            Some(Place { owner_time, ..self.first_of_owner(search, project, owner)? })
+        })
+    }
+
+    fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: Owner) -> Option<Place> {
+        let first_of = |is_untouched| {
+            let list = List { shape: search.shape, project, owner, is_untouched };
+            let &(_, job_time, job, part) =
+                self.listed(list, search.room).find(|(_, _, job, part)| (search.is_wanted)(*job, *part))?;
+            Some(Place { project, owner, job_time, job, part, ..Place::default() })
+        };
+        let untouched = if self.is_throttled(project) { None } else { first_of(true) };
+        first_of(false).into_iter().chain(untouched).min()
+    }
+
+    fn listed(&self, list: List, room: &Room) -> impl Iterator<Item = &Key> {
+        let keys = (list, 0, JobId(0), Part::Untouched)..=(list, u128::MAX, JobId(0), Part::Untouched);
+        self.entries.search(keys, |Smallest(size)| room.fits(*size)).map(|(key, _)| key)
+    }
+
+    /// Returns the job of each of a project's entries with one shape.
+    pub fn jobs(&self, shape: Shape, project: ProjectId) -> impl Iterator<Item = JobId> {
+        self.owners.members(shape, project).flat_map(move |(_, owner)| self.jobs_of_owner(shape, project, owner))
+    }
+
+    fn jobs_of_owner(&self, shape: Shape, project: ProjectId, owner: Owner) -> impl Iterator<Item = JobId> {
+        let lists = [false, true].map(|is_untouched| List { shape, project, owner, is_untouched });
+        lists.into_iter().flat_map(|list| self.listed(list, const { &Room::UNLIMITED })).map(|(_, _, job, _)| *job)
+    }
+
+    pub(super) fn add_job(&mut self, job: JobId, project: ProjectId, owner: &str, priority: u8) {
+        let owner = Owner(u64::from_le_bytes(Digest::of(owner.as_bytes()).0.as_chunks().0[0]));
+        self.jobs.insert(job, Member { project, owner, priority, time: 0, entries: Vec::new() });
+    }
+
+    pub(super) fn remove_job(&mut self, job: JobId) {
+        self.set_parts(job, &[]);
+        self.jobs.remove(&job);
+    }
+
+    pub(super) fn set_priority(&mut self, job: JobId, priority: u8) {
+        self.jobs.get_mut(&job).expect("the job is admitted").priority = priority;
+    }
+
+    pub(super) fn set_throttled(&mut self, project: ProjectId, is_throttled: bool) {
+        self.throttled.set_member(project, is_throttled);
+    }
+
+    /// Replaces a job's entries. Each waiting part is given with a demand of its shape, and with its size.
+    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)]) {
+        let old = self.jobs.get(&job).expect("the job is admitted");
+        let is_unchanged = old.entries.len() == parts.len()
+            && old.entries.iter().zip(parts).all(|(entry, (part, demand, size))| {
+                entry.part == *part && entry.size == *size && demand.has_shape_of(&self.shapes[entry.shape])
+            });
+        if is_unchanged {
+            return;
+        }
+        let old = old.clone();
+        let mut new = Member { entries: Vec::new(), ..old };
+        for &(part, ref demand, size) in parts {
+            let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
+            if old.entries.iter().all(|known| known.part != part) {
+                let floor = self.catch_up(&old, &entry);
+                // Among new jobs, the higher priority goes first.
+                new.time = if new.time == 0 { floor + (STRIDE >> new.priority) } else { new.time.max(floor) };
+            }
+            new.entries.push(entry);
+        }
+
+        let Member { project, owner, .. } = old;
+        for entry in &old.entries {
+            self.entries.remove(&old.key(job, entry));
+        }
+        for entry in &new.entries {
+            self.entries.insert(new.key(job, entry), entry.size);
+            self.owners.list(entry.shape, project, owner);
+            self.projects.list(entry.shape, (), project);
+        }
+        for Entry { shape, .. } in old.entries {
+            if self.jobs_of_owner(shape, project, owner).next().is_none() {
+                self.owners.unlist(shape, project, owner);
+            }
+            if self.owners.members(shape, project).next().is_none() {
+                self.projects.unlist(shape, (), project);
+            }
+            self.shapes.release(shape);
+        }
+        self.jobs.insert(job, new);
+    }
+
+    /// Lets a job that has nothing in the queue return to it like a new job of its owner.
+    ///
+    /// New jobs have not been charged anything, so a steady stream of them would otherwise starve the job's retries.
+    pub(super) fn forgive(&mut self, job: JobId) {
+        if let Some(member) = self.jobs.get_mut(&job).filter(|member| member.entries.is_empty()) {
+            member.time = 0;
+        }
+    }
+
+    /// Brings the project and the owner of a new entry level with its rivals, which a stale virtual time would lock out.
+    /// Returns the virtual time that does the same for its job.
+    ///
+    /// Larger entries are no rivals. No agent may be able to run them, in which case their own virtual time is stale.
+    fn catch_up(&mut self, &Member { project, owner, .. }: &Member, entry: &Entry) -> u128 {
+        let mut room = Room::default();
+        room.add(entry.size);
+        let search = Search { shape: entry.shape, room: &room, is_wanted: &|_, _| true };
+        let among_projects = self.first(entry.shape, &room, search.is_wanted);
+        let among_owners = self.first_of_project(&search, project);
+        let among_jobs = self.first_of_owner(&search, project, owner);
+        self.projects.catch_up((), project, among_projects.map(|rival| rival.project_time));
+        self.owners.catch_up(project, owner, among_owners.map(|rival| rival.owner_time));
+        let clock = self.job_clocks.get(&(project, owner)).copied();
+        among_jobs.map(|rival| rival.job_time).or(clock).unwrap_or(0)
+    }
+
+    /// Charges `work`, in micro-credits, to a job, its owner and its project.
+    pub(super) fn charge(&mut self, job: JobId, work: u128, project_weight: u16) {
+        let member = self.jobs.get_mut(&job).expect("the job is admitted");
+        let Member { project, owner, priority, time, .. } = *member;
+        let clock = self.job_clocks.get_or_default((project, owner));
+        *clock = time.max(*clock);
+        self.owners.charge(project, owner, work * STRIDE);
+        self.projects.charge((), project, work * STRIDE / u128::from(project_weight));
+        member.time += (work * STRIDE) >> priority;
+        for entry in &member.entries {
+            let key @ (list, ..) = member.key(job, entry);
+            self.entries.rekey(&(list, time, job, entry.part), key);
+            self.owners.list(entry.shape, project, owner);
+            self.projects.list(entry.shape, (), project);
+        }
+    }
+}

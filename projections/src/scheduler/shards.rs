@@ -1,0 +1,424 @@
+//! The state of each shard or task of a job, and every transition between the states.
+//!
+//! ```text
+//!                   recall
+//!  Untouched ◄──────────────────────────────────────────────────────────────────────────┐
+//!   │     ▲                                                                             │
+//!   │     │ shorten_batch                                                               │
+//!   │     │                                                                             │
+//!   │   ┌─┴───────────────────────────────────────────────────────┐                     │
+//!   │   │           shorten_batch,          speculate             │   accept, finish    │
+//!   └──►│  Batched ───────────────► Leased ───────────► Racing    ├──────────────────► Done
+//! start │           end_batch        ▲  ▲                 │       │                     │
+//!       │                            │  └─────────────────┘       │                     │
+//!       │                            │   drop_out, end_race       │                     │
+//!       └────────────────────────────┼─────────────┬────────────┬─┘                     │
+//!                              retry │     requeue │      rerun │                       │
+//!                                    │             │            ▼                       │
+//!                                    │             │        Rerunning                   │
+//!                                    │             │    requeue │                       │
+//!                                  ┌─┴─────────────▼────────────▼─┐       requeue       │
+//!                                  │         end_backoff          │ (unsigned result)   │
+//!                                  │ Queued ◄─────────── Backoff  │◄────────────────────┘
+//!                                  └──────────────────────────────┘
+//! ```
+//!
+//! Each arrow is a method of [`JobWork`]. In addition, `finish` takes a shard that is cancelled, abandoned or reused
+//! straight from `Untouched`, `Queued` or `Backoff` to `Done`. For a task, `Done` is final. Which ending of an attempt
+//! leads to a backoff is stated in [`RequeueReason::ending`].
+//!
+//! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has one
+//! [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
+
+use super::history::{self, History, Setbacks};
+use super::queue::{Part, Smallest};
+use crate::cluster::Now;
+use crate::collections::{CowMap, ShardSet};
+use crate::jobs::Job;
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, AttemptNumber, DurationMs, EventIndex, RequeueReason, Resources, Run, ShardIndex, ShardRequeued, Timestamp,
+};
+use serde::{Deserialize, Serialize};
+
+mod queries;
+
+pub(crate) use queries::RetryKey;
+
+/// How long after its backoff a retry avoids the agents that have failed it.
+const AVOID_TIME: DurationMs = DurationMs(5_000);
+
+/// Where a shard or task stands.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum ShardState {
+    /// The shard is waiting for its first attempt.
+    Untouched,
+    /// One agent holds a lease of the shard.
+    Leased,
+    /// The task shares a lease with these short tasks. The lease and the record are those of the first.
+    Batched(Run),
+    /// The shard was straggling, and has been leased to more than one agent.
+    Racing(Race),
+    /// The task's result has been accepted, but calls for another run. The state lasts only until an event batch has room
+    /// to requeue the task.
+    Rerunning(Rerun),
+    /// The shard has been requeued, and may not start before [`Wait::ready_at`].
+    Backoff(Wait),
+    /// The shard has been requeued, and is waiting for an agent.
+    Queued(Wait),
+    /// The shard has an accepted result or needs none. A task has its row.
+    Done,
+}
+
+/// The competing attempts at a shard. The first result wins.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Race {
+    /// The attempts that still hold a lease, oldest first. Never empty.
+    pub running: Vec<(AgentId, AttemptNumber)>,
+    /// The agents that have taken part. None of them gets the shard twice.
+    pub agents: Vec<AgentId>,
+}
+
+/// An accepted result after which its task has to be requeued.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Rerun {
+    pub agent: AgentId,
+    pub attempt: AttemptNumber,
+    pub reason: RequeueReason,
+    /// The `result.accepted` event.
+    pub accepted: EventIndex,
+}
+
+/// A requeued shard's wait for its next attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Wait {
+    /// The `shard.requeued` event.
+    pub origin: EventIndex,
+    /// When the next attempt may start.
+    pub ready_at: Timestamp,
+    /// When the agents that have failed the shard may get it again.
+    pub avoids_until: Timestamp,
+}
+
+/// Consecutive untouched shards of one stage.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct UntouchedRun {
+    pub shards: Run,
+    /// The event that queued the shards.
+    pub origin: EventIndex,
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug)]
+struct Record {
+    state: ShardState,
+    history: History,
+}
+
+/// What a shard without a lease is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+enum Awaited {
+    Requeue,
+    Time(Timestamp),
+    /// An agent, since this time.
+    Agent(Part, Timestamp),
+}
+
+/// The shards of an unfinished, admitted job.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct JobWork {
+    /// Whether the job gets no new leases, because it is paused, starved of credits or at its limit of concurrency.
+    pub is_paused: bool,
+    /// The highest attempt number of any shard.
+    pub last_attempt: AttemptNumber,
+    /// The highest shard that has been added.
+    last_shard: Option<ShardIndex>,
+    /// The untouched runs, by their last shard.
+    untouched: CowMap<ShardIndex, UntouchedRun>,
+    untouched_count: u64,
+    records: CowMap<ShardIndex, Record>,
+    done: ShardSet,
+    /// An index of the records that are waiting, with the resources that they need.
+    waiting: CowMap<(Awaited, ShardIndex), Resources, Smallest>,
+}
+
+/// The transitions. Each one panics if the shard is not in a state that it starts from.
+impl JobWork {
+    /// Adds shards of one stage as `Untouched`.
+    pub(super) fn add(&mut self, shards: Run, origin: EventIndex) {
+        self.last_shard = self.last_shard.max(Some(shards.last));
+        self.untouched_count += shards.count();
+        self.untouched.insert(shards.last, UntouchedRun { shards, origin });
+    }
+
+    /// `Untouched` → `Leased`, or → `Batched` if the shards share one lease. Returns the event that had queued them.
+    pub(super) fn start(&mut self, job: &Job, shards: Run, is_batch: bool) -> EventIndex {
+        let origin = self.take_untouched(shards);
+        if is_batch {
+            self.edit(job, shards.first, |record| record.state = ShardState::Batched(shards));
+        }
+        origin
+    }
+
+    /// `Batched` → `Untouched`, for all but the first `count` tasks of a batch. A task that remains alone is `Leased`.
+    ///
+    /// `count` is at least 1. Nothing happens if the lease of `first` has no more tasks than that.
+    pub(crate) fn shorten_batch(&mut self, job: &Job, first: ShardIndex, count: u32, origin: EventIndex) {
+        let batch = self.batch_of(first);
+        if batch.count() > count.into() {
+            let kept = Run { first, last: first + count - 1 };
+            let state = if count == 1 { ShardState::Leased } else { ShardState::Batched(kept) };
+            self.edit(job, first, |record| record.state = state);
+            self.add(Run { first: kept.last + 1, last: batch.last }, origin);
+        }
+    }
+
+    /// `Batched` → `Leased`, so that each task of a batch can have its own outcome. Nothing happens to a single task.
+    pub(crate) fn end_batch(&mut self, job: &Job, first: ShardIndex) {
+        if self.batch_of(first).count() > 1 {
+            self.edit(job, first, |record| record.state = ShardState::Leased);
+        }
+    }
+
+    /// `Leased` or `Racing` → `Racing`. Each attempt is given as its agent and its number.
+    pub(super) fn speculate(
+        &mut self,
+        job: &Job,
+        shard: ShardIndex,
+        straggler: (AgentId, AttemptNumber),
+        (agent, attempt): (AgentId, AttemptNumber),
+    ) {
+        let mut race = match self.state(shard) {
+            ShardState::Leased => Race { running: vec![straggler], agents: vec![straggler.0] },
+            ShardState::Racing(race) => race.clone(),
+            state => panic!("shard {shard} cannot get a speculative attempt while it is {state:?}"),
+        };
+        race.running.push((agent, attempt));
+        race.agents.push(agent);
+        self.edit(job, shard, |record| {
+            record.state = ShardState::Racing(race);
+            record.history.last_attempt = attempt;
+        });
+    }
+
+    /// Takes an attempt that has no result out of the shard's race, if any, and returns the newest one that remains.
+    ///
+    /// `Racing` → `Leased` if none remains. The shard then has to be requeued, like any other whose lease has ended.
+    pub(super) fn drop_out(
+        &mut self,
+        job: &Job,
+        shard: ShardIndex,
+        attempt: AttemptNumber,
+    ) -> Option<(AgentId, AttemptNumber)> {
+        let mut race = self.race(shard)?.clone();
+        race.running.retain(|(_, running)| *running != attempt);
+        let newest = race.running.last().copied();
+        let state = if newest.is_some() { ShardState::Racing(race) } else { ShardState::Leased };
+        self.edit(job, shard, |record| record.state = state);
+        newest
+    }
+
+    /// `Racing` → `Leased`, because the attempt `winner` has a result. Returns the losers, if there was a race.
+    pub(super) fn end_race(
+        &mut self,
+        job: &Job,
+        shard: ShardIndex,
+        winner: AttemptNumber,
+    ) -> Vec<(AgentId, AttemptNumber)> {
+        let Some(race) = self.race(shard) else { return Vec::new() };
+        let losers = race.running.iter().copied().filter(|(_, attempt)| *attempt != winner).collect();
+        self.edit(job, shard, |record| record.state = ShardState::Leased);
+        losers
+    }
+
+    /// `Leased` → `Done`, for shards of a built-in kind whose results from this attempt have been accepted.
+    pub(super) fn accept(&mut self, job: &Job, shards: Run, attempt: AttemptNumber) {
+        for shard in self.recorded(shards) {
+            assert!(*self.state(shard) == ShardState::Leased, "only a leased shard can have a result");
+            // A spot check needs the same resources, and an attempt number that has not been used.
+            let history = self.history(shard);
+            if history.raised.is_some() || history.last_attempt > attempt {
+                self.edit(job, shard, |record| {
+                    record.state = ShardState::Done;
+                    record.history.setbacks = Setbacks::default();
+                });
+            } else {
+                self.take_record(job, shard);
+            }
+        }
+        assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
+    }
+
+    /// `Leased`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are given up.
+    pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
+        if self.untouched_run_of(shards.first).is_some() {
+            self.take_untouched(shards);
+        }
+        for shard in self.recorded(shards) {
+            let is_ready =
+                matches!(self.state(shard), ShardState::Leased | ShardState::Queued(_) | ShardState::Backoff(_));
+            assert!(is_ready, "shard {shard} cannot finish while it is {:?}", self.state(shard));
+            self.take_record(job, shard);
+        }
+        assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");
+    }
+
+    /// `Leased` → `Rerunning`.
+    pub(crate) fn rerun(&mut self, job: &Job, task: ShardIndex, rerun: Rerun) {
+        assert!(*self.state(task) == ShardState::Leased, "only a leased task can have a result");
+        self.edit(job, task, |record| {
+            record.state = ShardState::Rerunning(rerun);
+            record.history.setbacks = Setbacks::default();
+        });
+    }
+
+    /// `Leased`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
+    ///
+    /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended, and `has_alternative` tells
+    /// whether it is worth waiting for an agent other than the given ones.
+    pub(crate) fn requeue(
+        &mut self,
+        job: &Job,
+        e: &ShardRequeued,
+        agent: AgentId,
+        has_alternative: impl Fn(&[AgentId]) -> bool,
+        now: Now,
+    ) {
+        for shard in e.shards.iter() {
+            self.shorten_batch(job, shard, 1, now.index);
+            match self.state(shard) {
+                ShardState::Leased | ShardState::Rerunning(_) => {}
+                ShardState::Done if e.reason == RequeueReason::Voided => {
+                    self.done.remove(Run { first: shard, last: shard });
+                }
+                state => panic!("shard {shard} cannot be requeued while it is {state:?}"),
+            }
+            self.edit(job, shard, |Record { state, history }| {
+                let ready_at = now.at.after(history.add(agent, e.attempt, e.reason));
+                if e.reason == RequeueReason::Crashed {
+                    history.add_crash(agent, job.has_tasks());
+                }
+                let failed_by = &history.setbacks.failed_by;
+                let avoids_agents = !failed_by.is_empty() && has_alternative(failed_by);
+                let avoids_until = if avoids_agents { ready_at.after(AVOID_TIME) } else { ready_at };
+                let wait = Wait { origin: now.index, ready_at, avoids_until };
+                *state = if ready_at > now.at { ShardState::Backoff(wait) } else { ShardState::Queued(wait) };
+            });
+        }
+    }
+
+    /// `Backoff` → `Queued`, for the shards whose backoff ends at this time.
+    pub(super) fn end_backoff(&mut self, job: &Job, at: Timestamp) {
+        let shards: Vec<ShardIndex> = self.waiting.of(Awaited::Time(at)).map(|(shard, _)| *shard).collect();
+        for shard in shards {
+            let wait = self.wait(shard).expect("the index lists only waiting shards");
+            self.edit(job, shard, |record| record.state = ShardState::Queued(wait));
+        }
+    }
+
+    /// `Queued` → `Leased`. An agent that was lost can get its own attempt back. Returns the event that had requeued it.
+    pub(super) fn retry(&mut self, job: &Job, shard: ShardIndex, agent: AgentId, attempt: AttemptNumber) -> EventIndex {
+        let ShardState::Queued(wait) = *self.state(shard) else { panic!("only a queued shard can be retried") };
+        self.edit(job, shard, |Record { state, history }| {
+            let is_restored = history.setbacks.lost.contains(&(agent, attempt));
+            let expected = history.last_attempt + AttemptNumber::from(!is_restored);
+            assert!(attempt == expected, "attempt numbers must be consecutive");
+            history.setbacks.forget_loss(agent, attempt);
+            *state = ShardState::Leased;
+        });
+        wait.origin
+    }
+
+    /// `Done` → `Untouched`, for shards of one stage whose results are not trusted any more. Their history starts afresh.
+    pub(super) fn recall(&mut self, job: &Job, shards: Run, origin: EventIndex) {
+        assert!(self.done.remove(shards) == shards.count(), "only accepted shards can be recalled");
+        for shard in self.recorded(shards) {
+            self.take_record(job, shard);
+        }
+        self.add(shards, origin);
+    }
+
+    /// Changes the history of a shard that has had an attempt of its own, and leaves its state as it is.
+    pub(crate) fn amend<T>(&mut self, job: &Job, shard: ShardIndex, change: impl FnOnce(&mut History) -> T) -> T {
+        assert!(*self.state(shard) != ShardState::Untouched, "an untouched shard has no history");
+        self.edit(job, shard, |record| change(&mut record.history))
+    }
+}
+
+/// The storage of the states.
+impl JobWork {
+    /// Returns the state of a shard. A shard that has not been added counts as untouched.
+    pub fn state(&self, shard: ShardIndex) -> &ShardState {
+        match self.records.floor(&shard) {
+            Some((own, record)) if *own == shard => &record.state,
+            Some((_, Record { state: state @ ShardState::Batched(batch), .. })) if shard <= batch.last => state,
+            _ if self.done.contains(shard) => &ShardState::Done,
+            _ if Some(shard) > self.last_shard || self.untouched_run_of(shard).is_some() => &ShardState::Untouched,
+            _ => &ShardState::Leased,
+        }
+    }
+
+    pub fn history(&self, shard: ShardIndex) -> &History {
+        self.records.get(&shard).map_or(&history::EMPTY, |record| &record.history)
+    }
+
+    /// Returns the shards of a run whose records are stored.
+    pub(super) fn recorded(&self, shards: Run) -> Vec<ShardIndex> {
+        let from_first = self.records.range_from(&shards.first).map(|(shard, _)| *shard);
+        from_first.take_while(|shard| *shard <= shards.last).collect()
+    }
+
+    /// Changes a shard's record, and keeps the index in step.
+    fn edit<T>(&mut self, job: &Job, shard: ShardIndex, change: impl FnOnce(&mut Record) -> T) -> T {
+        let stored = self.take_record(job, shard);
+        let mut record =
+            stored.unwrap_or_else(|| Record { state: self.state(shard).clone(), history: history::EMPTY.clone() });
+        let outcome = change(&mut record);
+        if let Some(awaited) = record.awaited(job, shard) {
+            self.waiting.insert((awaited, shard), record.history.adjust(job.demand(shard)).resources());
+        }
+        self.records.insert(shard, record);
+        outcome
+    }
+
+    fn take_record(&mut self, job: &Job, shard: ShardIndex) -> Option<Record> {
+        let record = self.records.remove(&shard)?;
+        if let Some(awaited) = record.awaited(job, shard) {
+            self.waiting.remove(&(awaited, shard));
+        }
+        Some(record)
+    }
+
+    /// Removes shards from the untouched run that has them, and returns the event that queued it.
+    fn take_untouched(&mut self, shards: Run) -> EventIndex {
+        let run = self.untouched_run_of(shards.first).filter(|run| shards.last <= run.shards.last);
+        let UntouchedRun { shards: Run { first, last }, origin } = run.expect("the shards are in one untouched run");
+        self.untouched_count -= shards.count();
+        if shards.last < last {
+            self.untouched.insert(last, UntouchedRun { shards: Run { first: shards.last + 1, last }, origin });
+        } else {
+            self.untouched.remove(&last);
+        }
+        if first < shards.first {
+            let before = Run { first, last: shards.first - 1 };
+            self.untouched.insert(before.last, UntouchedRun { shards: before, origin });
+        }
+        origin
+    }
+}
+
+impl Record {
+    fn awaited(&self, job: &Job, shard: ShardIndex) -> Option<Awaited> {
+        match self.state {
+            ShardState::Rerunning(_) => Some(Awaited::Requeue),
+            ShardState::Backoff(wait) => Some(Awaited::Time(wait.ready_at)),
+            ShardState::Queued(wait) => {
+                // The additions to a job with tasks all have the shape of its first stage.
+                let stage = if job.has_tasks() { 0 } else { job.stage_number_of(shard) };
+                let part = Part::Retries { stage, are_suspect: self.history.setbacks.is_suspect() };
+                Some(Awaited::Agent(part, wait.ready_at))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Questions about a job's shards. Nothing here changes a state.
+
+use super::{Awaited, JobWork, Race, Rerun, ShardState, UntouchedRun, Wait};
+use crate::collections::ShardSet;
+use crate::demand::Demand;
+use crate::jobs::Job;
+use crate::scheduler::queue::{Part, Room, Smallest};
+use alloc::borrow::Cow;
+use core::cell::Cell;
+use core::ops::RangeInclusive;
+use forge_event::{AttemptNumber, Digest, DurationMs, Resources, Run, ShardIndex, Timestamp};
+
+/// A job with this many requeued shards starts no untouched ones, which bounds the number of its records.
+const REQUEUED_SHARDS_MAX: u64 = 16_384;
+/// Maximum number of agents that take part in a race, whether together or one after another.
+const RACING_AGENTS_MAX: usize = 3;
+
+/// A retry's place within its part of the job: the time at which it became ready, and its shard.
+pub(crate) type RetryKey = (Timestamp, ShardIndex);
+
+impl JobWork {
+    /// Returns whether a shard has an accepted result or needs none.
+    pub fn is_accepted(&self, shard: ShardIndex) -> bool {
+        self.done.contains(shard) || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_)))
+    }
+
+    pub(crate) fn done(&self) -> &ShardSet {
+        &self.done
+    }
+
+    /// Returns the wait of a shard that is `Queued` or in `Backoff`.
+    pub fn wait(&self, shard: ShardIndex) -> Option<Wait> {
+        match self.stored_state(shard)? {
+            ShardState::Queued(wait) | ShardState::Backoff(wait) => Some(*wait),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn race(&self, shard: ShardIndex) -> Option<&Race> {
+        match self.stored_state(shard)? {
+            ShardState::Racing(race) => Some(race),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a live attempt may get a speculative one: it is the shard's newest, and its race is not full.
+    pub(crate) fn may_speculate(&self, shard: ShardIndex, attempt: AttemptNumber) -> bool {
+        self.race(shard).is_none_or(|race| {
+            race.agents.len() < RACING_AGENTS_MAX && race.running.iter().all(|(_, other)| *other <= attempt)
+        })
+    }
+
+    /// Returns the tasks that share a lease with this one, or else just the task.
+    pub fn batch_of(&self, task: ShardIndex) -> Run {
+        match self.state(task) {
+            ShardState::Batched(batch) => *batch,
+            _ => Run { first: task, last: task },
+        }
+    }
+
+    /// Returns what the next attempt at a shard demands of its agent.
+    pub fn demand<'j>(&self, job: &'j Job, shard: ShardIndex) -> Cow<'j, Demand> {
+        self.history(shard).adjust(job.demand(shard))
+    }
+
+    /// Returns the number under which users see a live lease. Leases that were taken back unstarted do not count.
+    pub fn attempt_number(&self, shard: ShardIndex, lease_attempt: AttemptNumber) -> AttemptNumber {
+        self.history(shard).attempt_number(lease_attempt)
+    }
+
+    /// Returns the blob from which a task's next attempt resumes.
+    pub fn checkpoint(&self, task: ShardIndex) -> Option<Digest> {
+        self.history(task).checkpoint.map(|saved| saved.digest)
+    }
+
+    /// Returns what is left of a task's time limit, or `None` for a shard of a built-in kind.
+    pub fn time_left(&self, job: &Job, task: ShardIndex) -> Option<DurationMs> {
+        Some(DurationMs(job.time_limit(task)?.0.saturating_sub(self.history(task).used_time.0)))
+    }
+
+    /// Returns the untouched shards in ascending order, which is the order in which they start.
+    pub fn untouched(&self) -> impl Iterator<Item = Run> {
+        self.untouched.iter().map(|(_, run)| run.shards)
+    }
+
+    pub fn untouched_count(&self) -> u64 {
+        self.untouched_count
+    }
+
+    pub(crate) fn untouched_run_count(&self) -> usize {
+        self.untouched.len() as usize
+    }
+
+    pub(crate) fn untouched_run_of(&self, shard: ShardIndex) -> Option<UntouchedRun> {
+        self.untouched.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
+    }
+
+    /// Returns the requeued shards: first those that are `Queued`, and then those in `Backoff`.
+    pub fn requeued(&self) -> impl Iterator<Item = ShardIndex> {
+        let boundary = (Awaited::Time(Timestamp(u64::MAX)), ShardIndex::MAX);
+        let queued = self.waiting.range_from(&boundary);
+        let from_first_backoff = self.waiting.range_from(&(Awaited::Time(Timestamp(0)), 0));
+        let in_backoff = from_first_backoff.take_while(move |(key, _)| **key < boundary);
+        queued.chain(in_backoff).map(|((_, shard), _)| *shard)
+    }
+
+    /// Returns the number of shards that are waiting to run again.
+    pub fn requeued_count(&self) -> u64 {
+        self.waiting.len()
+    }
+
+    /// Returns whether so many shards are waiting to run again that no untouched ones start.
+    pub fn is_backlogged(&self) -> bool {
+        self.requeued_count() >= REQUEUED_SHARDS_MAX
+    }
+
+    /// Returns a shard that is waiting for an attempt, preferring a requeued one.
+    pub fn next_shard(&self) -> Option<ShardIndex> {
+        self.requeued().next().or_else(|| self.untouched().next().map(|run| run.first))
+    }
+
+    /// Returns the tasks that are `Rerunning`, in ascending order.
+    pub(crate) fn reruns(&self) -> impl Iterator<Item = (ShardIndex, Rerun)> {
+        self.waiting.of(Awaited::Requeue).map(|(task, _)| match self.state(*task) {
+            ShardState::Rerunning(rerun) => (*task, *rerun),
+            state => unreachable!("the index lists a task that is {state:?} as rerunning"),
+        })
+    }
+
+    /// Returns when the first backoff ends.
+    pub(crate) fn next_backoff_end(&self) -> Option<Timestamp> {
+        match self.waiting.range_from(&(Awaited::Time(Timestamp(0)), 0)).next()? {
+            ((Awaited::Time(at), _), _) => Some(*at),
+            _ => None,
+        }
+    }
+
+    /// Returns the parts of the job that are waiting for an agent, in ascending order, each with its first shard.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (Part, ShardIndex)> {
+        let part_after = |awaited| match self.waiting.range_from(&(awaited, ShardIndex::MAX)).next()? {
+            ((Awaited::Agent(part, _), shard), _) => Some((*part, *shard)),
+            _ => None,
+        };
+        let never = Timestamp(u64::MAX);
+        let first = part_after(Awaited::Time(never));
+        let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
+        let untouched = self.untouched().next().filter(|_| !self.is_backlogged());
+        retries.chain(untouched.map(|run| (Part::Untouched, run.first)))
+    }
+
+    /// Returns the retries of one part that fit into `room`, longest waiting first, starting at `from`.
+    pub(crate) fn retries(&self, part: Part, from: RetryKey, room: &Room) -> impl Iterator<Item = RetryKey> {
+        self.waiting.search(keys_of(part, from), |Smallest(size)| room.fits(*size)).map(|(key, _)| match *key {
+            (Awaited::Agent(_, ready_at), shard) => (ready_at, shard),
+            _ => unreachable!("the range has only queued shards"),
+        })
+    }
+
+    /// Returns the least amount of each resource that the retries of one part need.
+    pub(crate) fn smallest_retry(&self, part: Part) -> Resources {
+        let least = Cell::new(Resources::MAX);
+        let is_smaller = |Smallest(size): &Smallest| !size.covers(least.get());
+        for (_, size) in self.waiting.search(keys_of(part, RetryKey::default()), is_smaller) {
+            least.set(least.get().at_most(*size));
+        }
+        least.get()
+    }
+
+    fn stored_state(&self, shard: ShardIndex) -> Option<&ShardState> {
+        self.records.get(&shard).map(|record| &record.state)
+    }
+}
+
+fn keys_of(part: Part, (ready_at, shard): RetryKey) -> RangeInclusive<(Awaited, ShardIndex)> {
+    (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Timestamp(u64::MAX)), ShardIndex::MAX)
+}
