@@ -3,6 +3,8 @@
 //!
 //! The fleet is heterogeneous and most jobs have requirements. Leases end with a result, a failure or a timeout.
 
+mod backlog;
+
 use crate::number;
 use crate::report::{Common, rate, rounded};
 use anyhow::{Result, anyhow, bail};
@@ -44,20 +46,26 @@ pub struct Schedule {
     /// Scheduler time to measure
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
+    /// Compare the cost of an assignment with this many distinct requests waiting, and with one
+    #[arg(long, value_parser = number(1..=100_000usize))]
+    requests: Option<usize>,
 }
 
 /// # Errors
 /// Fails if a fact is rejected, which indicates a bug in the benchmark.
 pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
     let before = Common::before(dir).await?;
+    if let Some(request_count) = options.requests {
+        return backlog::compare(options, request_count, before);
+    }
     let mut hub = Hub::bootstrap(options.agents)?;
-    hub.enrol(options.agents)?;
+    hub.enrol(options.agents, capabilities)?;
     hub.submit()?;
     hub.fill()?;
     let filled = (hub.world.head, hub.tally);
     hub.spent = Duration::ZERO;
     while hub.spent.as_secs_f64() < options.seconds {
-        hub.deliver_batch()?;
+        hub.deliver_batch(DELIVERING_MAX)?;
     }
     let seconds = hub.spent.as_secs_f64();
     let head = hub.world.head;
@@ -171,6 +179,18 @@ fn shapes() -> Vec<Requirements> {
     ]
 }
 
+fn null_job(project: ProjectId, shard_count: u64, requirements: Requirements) -> JobSubmitted {
+    JobSubmitted {
+        project,
+        kind: "null".into(),
+        adapter_version: 1,
+        spec: format!(r#"{{"shards":{shard_count},"sleep_us":0,"payload_bytes":0}}"#).into_bytes(),
+        requirements,
+        allow_wait: true,
+        ..JobSubmitted::default()
+    }
+}
+
 impl Hub {
     fn bootstrap(agents: usize) -> Result<Hub> {
         let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
@@ -233,7 +253,7 @@ impl Hub {
         }
     }
 
-    fn enrol(&mut self, count: usize) -> Result<()> {
+    fn enrol(&mut self, count: usize, capabilities: fn(usize) -> Capabilities) -> Result<()> {
         let provider = ProviderId::from_event(self.batch(vec![fact_of(ProviderCreated { name: "bench".into() })])?);
         for batch in (0..count).collect::<Vec<_>>().chunks(ENROLLED_MAX) {
             let mut facts = Vec::new();
@@ -291,24 +311,14 @@ impl Hub {
         for (number, requirements) in shapes().into_iter().enumerate() {
             for copy in 0..JOBS_EACH {
                 let project = projects[(number + copy as usize) % projects.len()];
-                self.submit_one(project, requirements.clone(), copy as u8 + 3)?;
+                let priority = copy as u8 + 3;
+                self.submit_one(JobSubmitted { priority, ..null_job(project, JOB_SHARDS, requirements.clone()) })?;
             }
         }
         Ok(())
     }
 
-    fn submit_one(&mut self, project: ProjectId, requirements: Requirements, priority: u8) -> Result<()> {
-        let spec = format!(r#"{{"shards":{JOB_SHARDS},"sleep_us":0,"payload_bytes":0}}"#).into_bytes();
-        let submitted = JobSubmitted {
-            project,
-            kind: "null".into(),
-            adapter_version: 1,
-            spec,
-            requirements,
-            priority,
-            allow_wait: true,
-            ..JobSubmitted::default()
-        };
+    fn submit_one(&mut self, submitted: JobSubmitted) -> Result<()> {
         let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
         let due = self.world.jobs.effect_due(job, &self.world.cluster);
         let (effect, try_number) = due.ok_or_else(|| anyhow!("new job is not due for planning"))?;
@@ -335,11 +345,11 @@ impl Hub {
         }
     }
 
-    /// Commits signatures for the previous results, and results from the next group of agents.
-    fn deliver_batch(&mut self) -> Result<()> {
+    /// Commits signatures for the previous results, and results from the next `agent_count` agents.
+    fn deliver_batch(&mut self, agent_count: usize) -> Result<()> {
         let mut facts: Vec<Fact> =
             std::mem::take(&mut self.unsigned).into_iter().map(|a| self.sign(a)).collect::<Result<_>>()?;
-        for _ in 0..self.agents.len().min(DELIVERING_MAX) {
+        for _ in 0..self.agents.len().min(agent_count) {
             let place = self.next;
             self.next = (self.next + 1) % self.agents.len();
             let held = std::mem::take(&mut self.held[place]);
@@ -394,12 +404,12 @@ mod tests {
     fn late_agents_report_nothing_for_expired_leases() {
         let agents = 4 * DELIVERING_MAX;
         let mut hub = Hub::bootstrap(agents).expect("genesis succeeds");
-        hub.enrol(agents).expect("agents enrol");
+        hub.enrol(agents, capabilities).expect("agents enrol");
         hub.submit().expect("jobs are submitted");
         // Leases expire before their agent delivers.
         hub.batch_ms = DurationMs(100_000);
         for _ in 0..16 {
-            hub.deliver_batch().expect("every fact is admitted");
+            hub.deliver_batch(DELIVERING_MAX).expect("every fact is admitted");
         }
         assert!(hub.tally.expired > 0);
     }
