@@ -57,7 +57,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 27] = [
+pub const WORKLOADS: [&str; 28] = [
     "wide-area network",
     "task moved",
     "calls batched",
@@ -65,6 +65,7 @@ pub const WORKLOADS: [&str; 27] = [
     "task cancelled",
     "task retried",
     "task preempted",
+    "preemption refused",
     "task checkpointed",
     "phase observed",
     "dependent job started",

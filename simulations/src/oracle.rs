@@ -187,6 +187,7 @@ impl Inner {
                 Event::ShardRequeued(e) => match e.reason {
                     RequeueReason::TaskFailed => trace.count_workload("task retried"),
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
+                    RequeueReason::PreemptedTooOften => trace.count_workload("preemption refused"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),
                     RequeueReason::Moved => trace.count_workload("task moved"),
                     RequeueReason::Unfunded => trace.count_workload("task out of credits"),

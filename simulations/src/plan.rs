@@ -148,6 +148,8 @@ pub struct Plan {
     pub retention_ms: Option<u64>,
     /// Whether the run goes on until the nodes have deleted the files of deleted blobs.
     pub awaits_sweep: bool,
+    /// A limit for the scheduler's searches that is small enough to be reached.
+    pub search_limit: Option<u16>,
     pub long_shards: Option<LongShards>,
 }
 
@@ -192,6 +194,7 @@ impl Plan {
             retire_after_ms: rng.chance(900).then(|| *rng.pick(&[0, 0, 100, 700, 2_000])),
             retention_ms: rng.chance(350).then(|| rng.between(1_000, 5_000)),
             awaits_sweep: is_long,
+            search_limit: *rng.pick(&[None, Some(1), Some(1), Some(2)]),
             long_shards: None,
         }
     }

@@ -62,6 +62,9 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     admin(cluster, "money", credits.into()).await?;
     let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };
     admin(cluster, "quota", QuotaSet { project: PROJECT, quota, replaces: None }.into()).await?;
+    if let Some(limit) = plan.search_limit {
+        admin(cluster, "searches", SearchesLimited { limit }.into()).await?;
+    }
     let retirement = RetentionChanged { retire_after: plan.retire_after_ms.map(DurationMs), period: None };
     admin(cluster, "retirement", retirement.into()).await?;
     admin(

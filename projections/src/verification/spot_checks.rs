@@ -147,6 +147,11 @@ impl SpotChecks {
         disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
     }
 
+    /// Returns whether any check is waiting for an agent.
+    pub fn any_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Returns a [sample](CowMap::sample) of the checks that are ready to be assigned, and whether it leaves any out.
     pub(crate) fn ready(&self, at: Timestamp, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
         let (sample, is_partial) = self.waiting.sample(&(at, JobId(u64::MAX), 0), count, random);

@@ -24,6 +24,10 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
         _ => Outcome::Exited(0),
     };
     if assign.kind == command::KIND {
+        // Every agent claims that this task was preempted, until the hub has refused that a few times.
+        if lease.shard == 0 && lease.job.0.is_multiple_of(8) && lease.attempt <= 23 {
+            return Some(TaskResult { outcome: Outcome::Interrupted, duration_ms: 1, ..TaskResult::default() });
+        }
         let rng = &mut rng_of(lease.shard);
         let duration_ms = if rng.chance(300) { rng.between(2_000, 7_000) } else { rng.between(10, 400) };
         let outcome = match command::Payload::decode(&assign.payload)? {

@@ -2,6 +2,7 @@
 //! they get a response.
 
 mod deletion;
+mod queue;
 mod tasks;
 
 use crate::blobs::{Access, Transfers};

@@ -29,6 +29,7 @@ pub mod only_changed_tasks_run;
 mod only_unstarted_tasks_move;
 mod open_jobs_keep_their_blobs;
 mod pay_within_core_time;
+mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_matches_blobs;
 mod replicas_agree;
@@ -36,6 +37,7 @@ mod resources_within_capacity;
 mod result_matches_oracle;
 mod retired_jobs_leave_no_trace;
 mod rolled_back_node_is_repaired;
+mod runnable_work_starts;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
 mod votes_are_kept;
@@ -156,6 +158,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
+        Box::new(runnable_work_starts::RunnableWorkStarts::default()),
+        Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

@@ -1,0 +1,38 @@
+//! A client that makes the queue hard to serve: a job that no agent can run stays at its head, while jobs of different
+//! sizes come and go behind it, and are paused and resumed.
+
+use super::{Client, Response, submission};
+use forge_event::{JobCancelRequested, JobChange, JobChanged, JobId, JobSubmitted};
+use serde_json::json;
+
+const JOB_COUNT: u64 = 3;
+
+impl Client {
+    /// Returns once every request has a response, and the job that cannot run has been cancelled.
+    pub async fn run_mixed_sizes(mut self) {
+        let too_large = self.submit_command("too large", 1024).await;
+        for number in 0..JOB_COUNT {
+            let cores = self.rng.between(1, 2) as u32;
+            let Some(job) = self.submit_command(&format!("sized {number}"), cores).await else { continue };
+            for is_paused in [true, false] {
+                tokio::time::sleep(self.rng.ms(0, 3 * self.pause_ms)).await;
+                let change = JobChanged { job, changes: vec![JobChange::Paused(is_paused)], reason: None };
+                self.send(&format!("pause {job} {is_paused}"), &change.into()).await;
+            }
+        }
+        if let Some(job) = too_large {
+            self.send("give up", &JobCancelRequested { job, reason: None }.into()).await;
+        }
+    }
+
+    async fn submit_command(&mut self, name: &str, cores: u32) -> Option<JobId> {
+        let each = json!([{"name": "n", "from": 1, "to": 2}]);
+        let spec = json!({"argv": ["sim"], "each": each, "checkpoint": ["state"], "retries": 2});
+        let mut job = JobSubmitted { allow_wait: true, ..submission("command", &spec, None) };
+        job.requirements.cpus = cores;
+        match self.send(name, &job.into()).await {
+            Response::Done(committed) => Some(JobId::from_event(committed.index)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Runnable work that fits an idle, eligible agent starts within a bounded time, unless that agent is held for other work.
+//!
+//! The check scans all jobs and agents. It uses neither the queue nor any index of the scheduler.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::{AgentId, DurationMs, JobId, ShardIndex, Timestamp};
+use forge_projections::World;
+use forge_projections::demand::{Demand, Sharing};
+use std::collections::BTreeMap;
+
+/// Work normally starts in the very batch that makes it possible, but a full batch leaves some for the next.
+const DELAY_MAX: DurationMs = DurationMs(250);
+
+#[derive(Default)]
+pub struct RunnableWorkStarts {
+    /// The shards that could start on an agent, and since when that has been so after every batch.
+    startable_since: BTreeMap<(JobId, ShardIndex, AgentId), Timestamp>,
+}
+
+impl Invariant for RunnableWorkStarts {
+    fn name(&self) -> &'static str {
+        "runnable_work_starts"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { world, .. } = observation else { return Ok(()) };
+        let earlier = std::mem::take(&mut self.startable_since);
+        let runnable = runnable(world);
+        for (agent, _) in world.agents.iter().filter(|(id, _)| takes_work(world, *id)) {
+            let suitable = runnable.iter().filter(|(.., demand)| world.scheduler.workers().meets(agent, demand));
+            // An agent can be held only for work that it could run once it is emptier.
+            let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
+                || world.scheduler.workers()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
+            for &(job, shard, _) in
+                suitable.filter(|(job, shard, _)| !may_be_held && may_retry(world, *job, *shard, agent))
+            {
+                let since = earlier.get(&(job, shard, agent)).copied().unwrap_or(world.at);
+                let waited = world.at.since(since);
+                ensure(waited <= DELAY_MAX, || {
+                    format!("{job}.{shard} could have started on {agent} {} ms ago", waited.0)
+                })?;
+                self.startable_since.insert((job, shard, agent), since);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns each job's next untouched shard and its retries, unless they are paused, capped, backing off or unfunded.
+fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
+    let mut runnable = Vec::new();
+    for (id, work) in world.scheduler.all_work() {
+        let job = &world.jobs[id];
+        if job.paused.is_some() || job.is_starved() || job.concurrency_room() == Some(0) {
+            continue;
+        }
+        let retries = work.requeued().filter(|shard| work.wait(*shard).is_some_and(|wait| wait.ready_at <= world.at));
+        let shards = retries.chain(work.untouched().next().map(|run| run.first));
+        runnable.extend(shards.map(|shard| (id, shard, work.demand(job, shard).into_owned())));
+    }
+    runnable
+}
+
+/// Returns whether an agent is connected, and has fewer leases than its cores and its trust level allow.
+fn takes_work(world: &World, agent: AgentId) -> bool {
+    let worker = &world.scheduler.workers()[agent];
+    let lease_limit = world.verification.trust()[agent].lease_limit();
+    world.agents[agent].accepts_work() && worker.leases < worker.capacity.cores.min(lease_limit)
+}
+
+/// Returns whether a shard could run next to everything that an agent holds.
+fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
+    let grants = world.scheduler.leases().of(agent);
+    let needed = grants.iter().fold(demand.resources(), |sum, grant| {
+        // A prefetched shard reserves nothing, so it is assumed to be as large as the new one.
+        let each = if grant.reserved.cores == 0 { demand.resources() } else { grant.reserved };
+        sum.plus(each.times(grant.shards.count()))
+    });
+    world.scheduler.workers()[agent].capacity.covers(needed)
+        && (grants.is_empty() || demand.sharing != Sharing::Exclusive)
+}
+
+/// Returns whether nothing in a shard's history speaks against an agent.
+fn may_retry(world: &World, job: JobId, shard: ShardIndex, agent: AgentId) -> bool {
+    let setbacks = &world.scheduler.history(job, shard).setbacks;
+    let wait = world.scheduler.work(job).and_then(|work| work.wait(shard));
+    let is_avoided = setbacks.failed_by.contains(&agent) && wait.is_some_and(|wait| world.at < wait.avoids_until);
+    let is_witness =
+        setbacks.crashed.iter().all(|crashed| world.agents[*crashed].provider != world.agents[agent].provider);
+    !is_avoided && is_witness && setbacks.stallers().all(|staller| staller != agent)
+}
