@@ -5,6 +5,7 @@
 mod dependencies;
 mod export;
 mod harness;
+mod manual;
 mod placement;
 mod properties;
 mod queue;
