@@ -137,7 +137,7 @@ impl Explainer<'_> {
             return Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`");
         }
         let retry = work.wait(id.shard);
-        let since = retry.map(|wait| wait.origin).or(work.untouched_run_of(id.shard).map(|run| run.origin));
+        let since = retry.map(|wait| wait.origin).or(work.untouched().run_of(id.shard).map(|run| run.origin));
         let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
@@ -262,7 +262,7 @@ impl Explainer<'_> {
                 format!("{busy}, and the job shares capacity with {jobs} of its project")
             }
             _ if is_retry => format!("{busy}; the job's requeued {unit}s go before its new ones"),
-            _ => match work.untouched().next().map_or(0, |run| id.shard.saturating_sub(run.first)) {
+            _ => match work.untouched().first().map_or(0, |first| id.shard.saturating_sub(first)) {
                 0 => busy,
                 1 => format!("{busy}, and 1 {unit} of the job is ahead in the queue"),
                 before => format!("{busy}, and {before} {unit}s of the job are ahead in the queue"),

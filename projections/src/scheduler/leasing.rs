@@ -174,7 +174,7 @@ impl Scheduler {
     /// Watches the grants of a job that has no untouched shards left: all of them, or just the newest one of `only`.
     pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
-        if !job.allows_speculation || work.is_paused || work.untouched_count() > 0 {
+        if !job.allows_speculation || work.is_paused || work.untouched().shard_count() > 0 {
             return;
         }
         let newest = only.and_then(|agent| Some((agent, self.leases.of(agent).last()?)));

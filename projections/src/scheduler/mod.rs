@@ -20,6 +20,7 @@ mod shards;
 mod speculation;
 mod terms;
 mod timing;
+mod untouched;
 mod worker;
 mod workers;
 
@@ -33,11 +34,12 @@ pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
 pub(crate) use queue::{Part, Place, Room, Shape};
-pub(crate) use shards::RetryKey;
+pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
+pub use untouched::Untouched;
 pub use worker::Worker;
 pub use workers::Workers;
 
@@ -194,7 +196,7 @@ impl Scheduler {
     /// Changes the states of a job's shards, and keeps the queue and the timers in step.
     pub(crate) fn update<T>(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork) -> T) -> T {
         let work = self.work.get_mut(&id).expect("the job is open and admitted");
-        let was_exhausted = work.untouched_count() == 0 && work.requeued_count() == 0;
+        let was_exhausted = work.untouched().shard_count() == 0 && work.requeued_count() == 0;
         let old_backoff_end = work.next_backoff_end();
         let outcome = change(work);
         let new_backoff_end = work.next_backoff_end();
@@ -213,24 +215,20 @@ impl Scheduler {
     /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
     pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
         let work = self.work.get(&id).expect("the job is open and admitted");
-        let describe = |(part, first)| {
-            let demand = work.demand(job, first);
-            let size = if part == Part::Untouched { demand.resources() } else { work.smallest_retry(part) };
-            (part, demand, size)
-        };
+        let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
         let parts: Vec<_> = work.parts().filter(|_| !work.is_paused).map(describe).collect();
         self.queue.set_parts(id, &parts);
     }
 
     /// Queues the shards of a new stage for their first attempt.
     pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
-        self.update(id, job, |work| shards.iter().for_each(|run| work.add(*run, origin)));
+        self.update(id, job, |work| shards.iter().for_each(|run| work.add(job, *run, origin)));
     }
 
     /// Queues `all` shards of a job's first stage, except the tasks that it has taken over from an earlier job.
     pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
         self.update(id, job, |work| {
-            work.add(all, origin);
+            work.add(job, all, origin);
             job.reused.tasks.0.iter().for_each(|run| work.finish(job, *run));
         });
     }

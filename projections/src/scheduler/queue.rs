@@ -11,6 +11,8 @@ use crate::demand::Demand;
 use crate::digest::impl_root;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
+use core::cell::Cell;
+use core::ops::RangeInclusive;
 use forge_event::{Digest, JobId, ProjectId, Resources};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +38,20 @@ pub(crate) enum Part {
 /// The least amount of each resource that some waiting work needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Smallest(pub Resources);
+
+impl Smallest {
+    /// Returns the least amount of each resource among the values in a range of a map.
+    pub fn within<K: Ord + Clone, V: Clone>(map: &CowMap<K, V, Smallest>, range: RangeInclusive<K>) -> Resources
+    where
+        Smallest: Bound<V>,
+    {
+        let least = Cell::new(Resources::MAX);
+        for (_, value) in map.search(range, |Smallest(size)| !size.covers(least.get())) {
+            least.set(least.get().at_most(Smallest::of(value).0));
+        }
+        least.get()
+    }
+}
 
 impl Bound<Resources> for Smallest {
     fn of(size: &Resources) -> Smallest {

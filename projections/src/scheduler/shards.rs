@@ -32,6 +32,7 @@
 
 use super::history::{self, History, Setbacks};
 use super::queue::{Part, Smallest};
+use super::untouched::Untouched;
 use crate::cluster::Now;
 use crate::collections::{CowMap, ShardSet};
 use crate::jobs::Job;
@@ -44,7 +45,7 @@ use serde::{Deserialize, Serialize};
 
 mod queries;
 
-pub(crate) use queries::RetryKey;
+pub(crate) use queries::Position;
 
 /// How long after its backoff a retry avoids the agents that have failed it.
 const AVOID_TIME: DurationMs = DurationMs(5_000);
@@ -101,14 +102,6 @@ pub struct Wait {
     pub avoids_until: Timestamp,
 }
 
-/// Consecutive untouched shards of one stage.
-#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-pub struct UntouchedRun {
-    pub shards: Run,
-    /// The event that queued the shards.
-    pub origin: EventIndex,
-}
-
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Record {
     state: ShardState,
@@ -133,9 +126,7 @@ pub struct JobWork {
     pub last_attempt: AttemptNumber,
     /// The highest shard that has been added.
     last_shard: Option<ShardIndex>,
-    /// The untouched runs, by their last shard.
-    untouched: CowMap<ShardIndex, UntouchedRun>,
-    untouched_count: u64,
+    untouched: Untouched,
     records: CowMap<ShardIndex, Record>,
     done: ShardSet,
     /// An index of the records that are waiting, with the resources that they need.
@@ -145,15 +136,14 @@ pub struct JobWork {
 /// The transitions. Each one panics if the shard is not in a state that it starts from.
 impl JobWork {
     /// Adds shards of one stage as `Untouched`.
-    pub(super) fn add(&mut self, shards: Run, origin: EventIndex) {
+    pub(super) fn add(&mut self, job: &Job, shards: Run, origin: EventIndex) {
         self.last_shard = self.last_shard.max(Some(shards.last));
-        self.untouched_count += shards.count();
-        self.untouched.insert(shards.last, UntouchedRun { shards, origin });
+        self.untouched.add(job, shards, origin);
     }
 
     /// `Untouched` → `Leased`, or → `Batched` if the shards share one lease. Returns the event that had queued them.
     pub(super) fn start(&mut self, job: &Job, shards: Run, is_batch: bool) -> EventIndex {
-        let origin = self.take_untouched(shards);
+        let origin = self.untouched.take(job, shards);
         if is_batch {
             self.edit(job, shards.first, |record| record.state = ShardState::Batched(shards));
         }
@@ -169,7 +159,7 @@ impl JobWork {
             let kept = Run { first, last: first + count - 1 };
             let state = if count == 1 { ShardState::Leased } else { ShardState::Batched(kept) };
             self.edit(job, first, |record| record.state = state);
-            self.add(Run { first: kept.last + 1, last: batch.last }, origin);
+            self.add(job, Run { first: kept.last + 1, last: batch.last }, origin);
         }
     }
 
@@ -251,8 +241,8 @@ impl JobWork {
 
     /// `Leased`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are given up.
     pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
-        if self.untouched_run_of(shards.first).is_some() {
-            self.take_untouched(shards);
+        if self.untouched.run_of(shards.first).is_some() {
+            self.untouched.take(job, shards);
         }
         for shard in self.recorded(shards) {
             let is_ready =
@@ -335,7 +325,7 @@ impl JobWork {
         for shard in self.recorded(shards) {
             self.take_record(job, shard);
         }
-        self.add(shards, origin);
+        self.add(job, shards, origin);
     }
 
     /// Changes the history of a shard that has had an attempt of its own, and leaves its state as it is.
@@ -353,7 +343,7 @@ impl JobWork {
             Some((own, record)) if *own == shard => &record.state,
             Some((_, Record { state: state @ ShardState::Batched(batch), .. })) if shard <= batch.last => state,
             _ if self.done.contains(shard) => &ShardState::Done,
-            _ if Some(shard) > self.last_shard || self.untouched_run_of(shard).is_some() => &ShardState::Untouched,
+            _ if Some(shard) > self.last_shard || self.untouched.run_of(shard).is_some() => &ShardState::Untouched,
             _ => &ShardState::Leased,
         }
     }
@@ -387,23 +377,6 @@ impl JobWork {
             self.waiting.remove(&(awaited, shard));
         }
         Some(record)
-    }
-
-    /// Removes shards from the untouched run that has them, and returns the event that queued it.
-    fn take_untouched(&mut self, shards: Run) -> EventIndex {
-        let run = self.untouched_run_of(shards.first).filter(|run| shards.last <= run.shards.last);
-        let UntouchedRun { shards: Run { first, last }, origin } = run.expect("the shards are in one untouched run");
-        self.untouched_count -= shards.count();
-        if shards.last < last {
-            self.untouched.insert(last, UntouchedRun { shards: Run { first: shards.last + 1, last }, origin });
-        } else {
-            self.untouched.remove(&last);
-        }
-        if first < shards.first {
-            let before = Run { first, last: shards.first - 1 };
-            self.untouched.insert(before.last, UntouchedRun { shards: before, origin });
-        }
-        origin
     }
 }
 

@@ -156,8 +156,13 @@ impl Workers {
             if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
                 continue;
             }
+            let vacancy = Vacancy::of(&(worker.free(), worker.capacity));
+            // An agent with free resources still has no room for a shard that has to run alone.
+            if vacancy.suits_any(blocked) && worker.room_for(shape) == 0 {
+                continue;
+            }
             if !withheld.contains(&id) {
-                room.borrow_mut().add(offer(&Vacancy::of(&(worker.free(), worker.capacity))));
+                room.borrow_mut().add(offer(&vacancy));
             } else if shape.sharing == Sharing::Prefetched {
                 let per_core = worker.capacity.divided_by(worker.capacity.cores.into());
                 room.borrow_mut().add(per_core.at_most(worker.free()));

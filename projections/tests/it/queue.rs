@@ -34,9 +34,13 @@ impl Cluster {
     }
 
     fn job(&mut self, task_count: u64, memory_gib: u64) -> JobId {
+        self.submit(fake::task_spec(task_count, |name| (name == "limit").then_some(3600)), memory_gib)
+    }
+
+    fn submit(&mut self, spec: Vec<u8>, memory_gib: u64) -> JobId {
         let job = JobSubmitted {
             adapter_version: fake::TASKS.version,
-            spec: fake::task_spec(task_count, |name| (name == "limit").then_some(3600)),
+            spec,
             requirements: Requirements { mem_bytes_min: memory_gib * GIB, ..Requirements::default() },
             allow_wait: true,
             ..Hub::submission(self.project, 1)
@@ -134,6 +138,19 @@ fn small_job_passes_any_number_of_jobs_that_are_too_large() {
     (5..300).for_each(|memory_gib| _ = cluster.job(1, memory_gib));
     let small = cluster.job(1, 4);
     assert_eq!(cluster.jobs_on(agent), [small]);
+}
+
+#[test]
+fn small_tasks_pass_the_large_ones_of_their_job() {
+    let mut cluster = Cluster::new();
+    let small_agent = cluster.agent(1, 4);
+    cluster.submit(fake::task_spec(1_000_000, |name| (name == "mixed").then_some(1)), 1);
+    for task in (1..2000).step_by(2) {
+        assert_eq!(cluster.hub.leases(small_agent)[0].shard, task);
+        cluster.finish(small_agent, TaskVerdict::Succeeded);
+    }
+    let large_agent = cluster.agent(3, 24);
+    assert_eq!(cluster.hub.leases(large_agent).iter().map(|lease| lease.shard).collect::<Vec<_>>(), [0, 2, 4]);
 }
 
 #[test]

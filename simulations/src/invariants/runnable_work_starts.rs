@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 /// Work normally starts in the very batch that makes it possible, but a full batch leaves some for the next.
 const DELAY_MAX: DurationMs = DurationMs(250);
+/// The number of untouched shards that are checked in each job. This covers the jobs whose tasks differ in size.
+const UNTOUCHED_CHECKED_MAX: usize = 10;
 
 #[derive(Default)]
 pub struct RunnableWorkStarts {
@@ -46,7 +48,7 @@ impl Invariant for RunnableWorkStarts {
     }
 }
 
-/// Returns each job's next untouched shard and its retries, unless they are paused, capped, backing off or unfunded.
+/// Returns each job's untouched shards and its retries, unless they are paused, capped, backing off or unfunded.
 fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     let mut runnable = Vec::new();
     for (id, work) in world.scheduler.all_work() {
@@ -55,7 +57,8 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
             continue;
         }
         let retries = work.requeued().filter(|shard| work.wait(*shard).is_some_and(|wait| wait.ready_at <= world.at));
-        let shards = retries.chain(work.untouched().next().map(|run| run.first));
+        let shards =
+            retries.chain(work.untouched().runs().flat_map(|run| run.first..=run.last).take(UNTOUCHED_CHECKED_MAX));
         runnable.extend(shards.map(|shard| (id, shard, work.demand(job, shard).into_owned())));
     }
     runnable

@@ -37,7 +37,7 @@ impl<'w> Escrow<'w> {
         let price = world.ledger.price_of(job)?;
         let meter = world.scheduler.attempts().meter(id);
         let work = world.scheduler.work(id);
-        let new = work.and_then(|work| work.untouched().next()).map(|run| run.first);
+        let new = work.and_then(|work| work.untouched().first());
         let next = new.or_else(|| work?.requeued().next()).unwrap_or(0);
         let limit = job.time_limit(next)?;
         let time = if times.are_short() { times.typical() } else { UNOBSERVED_TIME_MAX };

@@ -12,11 +12,11 @@ use super::retry::candidates;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
-use crate::scheduler::{Part, Place, RetryKey, Room, Shape};
+use crate::scheduler::{Part, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
-use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardIndex, Timestamp};
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
@@ -27,8 +27,15 @@ struct Lane {
     room: Room,
     /// The sizes for which agents have been withheld.
     blocked: Vec<Resources>,
-    /// The parts that have had a miss, each with the retry at which to go on, if there is one.
-    resume_at: BTreeMap<(JobId, Part), Option<RetryKey>>,
+    /// The parts that have had a miss, each with the shard at which to go on, if there is one.
+    resume_at: BTreeMap<(JobId, Part), Option<Position>>,
+}
+
+impl Lane {
+    /// Returns where the search within a part of a job goes on.
+    fn start_of(&self, job: JobId, part: Part) -> Position {
+        self.resume_at.get(&(job, part)).copied().flatten().unwrap_or_default()
+    }
 }
 
 /// What the queue's next entry gets.
@@ -36,7 +43,7 @@ enum Offer {
     /// Leases of `batch_size` shards each, which start with `shards`.
     Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
     /// No agent has room for this size, so these agents are kept free for it.
-    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<RetryKey> },
+    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<Position> },
     /// The part has nothing that can start.
     Nothing,
 }
@@ -130,16 +137,19 @@ fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> O
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is open");
-    let run = work.untouched().next().expect("the part is queued");
+    let (_, from) = lane.start_of(id, Part::Untouched);
+    let Some(run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
     let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
-        let agents = agents_to_withhold(d, demand, work.untouched_count(), &lane.blocked, has_builds(d, id, demand));
-        return Offer::Withhold { agents, size: demand.resources(), resume_at: None };
+        let agents =
+            agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, has_builds(d, id, demand));
+        let resume_at = run.last.checked_add(1).map(|next| (Timestamp::default(), next));
+        return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
 
-    let share = even_share(world, demand, work.untouched_count());
+    let share = even_share(world, demand, work.untouched().shard_count());
     let alike = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
     let per_core = share.div_ceil(world.scheduler.workers()[agent].capacity.cores.into());
     let batch_size = alike.min(per_core).min(job.batch_size().into()) as u32;
@@ -157,7 +167,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is open");
-    let from = lane.resume_at.get(&(id, part)).copied().flatten().unwrap_or_default();
+    let from = lane.start_of(id, part);
     let mut retries = work.retries(part, from, &lane.room).peekable();
     let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
     let demand = &*work.demand(job, first);
@@ -168,7 +178,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         (numbers, &history.setbacks, avoids_until, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_terms = terms(first);
-    let is_alike = |&(at, shard): &RetryKey| at == ready_at && terms(shard) == first_terms;
+    let is_alike = |&(at, shard): &Position| at == ready_at && terms(shard) == first_terms;
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
     let may_retry = may_retry(d, id, first, demand);

@@ -32,7 +32,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
     if let Some(task) = e.tasks.iter().find(|task| u64::from(*task) >= job.shard_count) {
         return Err(Rejection::not_found(format!("task {task} of job {}", e.job)));
     }
-    let piece_count = work.untouched_run_count() + world.scheduler.cancellations().of(e.job).count();
+    let piece_count = work.untouched().run_count() + world.scheduler.cancellations().of(e.job).count();
     ensure(piece_count <= PIECES_MAX, || {
         Rejection::invalid_transition(
             ACTION,

@@ -129,7 +129,7 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
 pub fn requeue_recalled(d: &mut Decider<'_>) {
     for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
         while !d.is_full()
-            && d.world.scheduler.work(job).is_some_and(|work| work.untouched_run_count() < REQUEUED_RUNS_MAX)
+            && d.world.scheduler.work(job).is_some_and(|work| work.untouched().run_count() < REQUEUED_RUNS_MAX)
             && let Some(recall) =
                 d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
         {

@@ -32,7 +32,7 @@ pub fn open_chosen(d: &mut Decider<'_>) {
 }
 
 pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
-    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched_count() > 0);
+    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched().shard_count() > 0);
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
     let ready_at = if can_wait { Timestamp((world.at.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { world.at };
     let mut random = world.batch.random();

@@ -1,12 +1,11 @@
 //! Questions about a job's shards. Nothing here changes a state.
 
-use super::{Awaited, JobWork, Race, Rerun, ShardState, UntouchedRun, Wait};
+use super::{Awaited, JobWork, Race, Rerun, ShardState, Untouched, Wait};
 use crate::collections::ShardSet;
 use crate::demand::Demand;
 use crate::jobs::Job;
 use crate::scheduler::queue::{Part, Room, Smallest};
 use alloc::borrow::Cow;
-use core::cell::Cell;
 use core::ops::RangeInclusive;
 use forge_event::{AttemptNumber, Digest, DurationMs, Resources, Run, ShardIndex, Timestamp};
 
@@ -15,8 +14,8 @@ const REQUEUED_SHARDS_MAX: u64 = 16_384;
 /// Maximum number of agents that take part in a race, whether together or one after another.
 const RACING_AGENTS_MAX: usize = 3;
 
-/// A retry's place within its part of the job: the time at which it became ready, and its shard.
-pub(crate) type RetryKey = (Timestamp, ShardIndex);
+/// A shard's position within its part of the job: the time at which it became ready if it is a retry, and its index.
+pub(crate) type Position = (Timestamp, ShardIndex);
 
 impl JobWork {
     /// Returns whether a shard has an accepted result or needs none.
@@ -78,21 +77,8 @@ impl JobWork {
         Some(DurationMs(job.time_limit(task)?.0.saturating_sub(self.history(task).used_time.0)))
     }
 
-    /// Returns the untouched shards in ascending order, which is the order in which they start.
-    pub fn untouched(&self) -> impl Iterator<Item = Run> {
-        self.untouched.iter().map(|(_, run)| run.shards)
-    }
-
-    pub fn untouched_count(&self) -> u64 {
-        self.untouched_count
-    }
-
-    pub(crate) fn untouched_run_count(&self) -> usize {
-        self.untouched.len() as usize
-    }
-
-    pub(crate) fn untouched_run_of(&self, shard: ShardIndex) -> Option<UntouchedRun> {
-        self.untouched.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
+    pub fn untouched(&self) -> &Untouched {
+        &self.untouched
     }
 
     /// Returns the requeued shards: first those that are `Queued`, and then those in `Backoff`.
@@ -116,7 +102,7 @@ impl JobWork {
 
     /// Returns a shard that is waiting for an attempt, preferring a requeued one.
     pub fn next_shard(&self) -> Option<ShardIndex> {
-        self.requeued().next().or_else(|| self.untouched().next().map(|run| run.first))
+        self.requeued().next().or_else(|| self.untouched.first())
     }
 
     /// Returns the tasks that are `Rerunning`, in ascending order.
@@ -144,26 +130,24 @@ impl JobWork {
         let never = Timestamp(u64::MAX);
         let first = part_after(Awaited::Time(never));
         let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
-        let untouched = self.untouched().next().filter(|_| !self.is_backlogged());
-        retries.chain(untouched.map(|run| (Part::Untouched, run.first)))
+        let untouched = self.untouched.first().filter(|_| !self.is_backlogged());
+        retries.chain(untouched.map(|first| (Part::Untouched, first)))
     }
 
     /// Returns the retries of one part that fit into `room`, longest waiting first, starting at `from`.
-    pub(crate) fn retries(&self, part: Part, from: RetryKey, room: &Room) -> impl Iterator<Item = RetryKey> {
+    pub(crate) fn retries(&self, part: Part, from: Position, room: &Room) -> impl Iterator<Item = Position> {
         self.waiting.search(keys_of(part, from), |Smallest(size)| room.fits(*size)).map(|(key, _)| match *key {
             (Awaited::Agent(_, ready_at), shard) => (ready_at, shard),
             _ => unreachable!("the range has only queued shards"),
         })
     }
 
-    /// Returns the least amount of each resource that the retries of one part need.
-    pub(crate) fn smallest_retry(&self, part: Part) -> Resources {
-        let least = Cell::new(Resources::MAX);
-        let is_smaller = |Smallest(size): &Smallest| !size.covers(least.get());
-        for (_, size) in self.waiting.search(keys_of(part, RetryKey::default()), is_smaller) {
-            least.set(least.get().at_most(*size));
+    /// Returns the least amount of each resource that the next shard of a part can need.
+    pub(crate) fn smallest(&self, part: Part) -> Resources {
+        match part {
+            Part::Untouched => self.untouched.smallest(),
+            Part::Retries { .. } => Smallest::within(&self.waiting, keys_of(part, Position::default())),
         }
-        least.get()
     }
 
     fn stored_state(&self, shard: ShardIndex) -> Option<&ShardState> {
@@ -171,6 +155,6 @@ impl JobWork {
     }
 }
 
-fn keys_of(part: Part, (ready_at, shard): RetryKey) -> RangeInclusive<(Awaited, ShardIndex)> {
+fn keys_of(part: Part, (ready_at, shard): Position) -> RangeInclusive<(Awaited, ShardIndex)> {
     (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Timestamp(u64::MAX)), ShardIndex::MAX)
 }

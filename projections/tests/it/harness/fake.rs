@@ -4,9 +4,9 @@ use core::ops::Range;
 use forge_event::{Digest, DurationMs, FailureCode, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering, Plan,
-    PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskOutcome, TaskPolicy,
-    TaskVerdict, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Column, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering,
+    Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskNeeds, TaskOutcome,
+    TaskPolicy, TaskVerdict, UploadLimit,
 };
 
 #[derive(Debug)]
@@ -25,8 +25,8 @@ pub static LISTING: Fake = Fake { version: 4 };
 pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
-pub const TASK_OPTIONS: [&str; 7] =
-    ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic", "secret"];
+pub const TASK_OPTIONS: [&str; 8] =
+    ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic", "secret", "mixed"];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -180,7 +180,8 @@ impl Adapter for Fake {
         }
         // As with real adapters, the plan depends on the previous stage's results.
         let seen = past.stages.last().map_or(7, |stage| Digest::of(&stage.accumulator.encode()).0[0]);
-        Ok(Plan { shard_count: shards.max(1), body: vec![seen], last })
+        let body = if spec["mixed"] == 1 { MIXED_PLAN.to_vec() } else { vec![seen] };
+        Ok(Plan { shard_count: shards.max(1), body, last })
     }
 
     /// Shards take 1 s unless the spec has `seconds`, which does not change their price.
@@ -221,7 +222,14 @@ impl Adapter for Fake {
     }
 }
 
+/// The plan of a job whose tasks alternate between 8 GiB and 1 GiB of memory.
+const MIXED_PLAN: &[u8] = b"mixed";
+
 impl TaskAdapter for Fake {
+    fn needs(&self, plan: &[u8]) -> TaskNeeds {
+        TaskNeeds { memory_mib: (plan == MIXED_PLAN).then(|| Column::new(1, [8192, 1024])), ..TaskNeeds::default() }
+    }
+
     fn outcomes(&self, result: &std::sync::Arc<[u8]>) -> Vec<TaskOutcome> {
         let (verdict, ms) = match **result {
             [verdict, a, b, c, d] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),

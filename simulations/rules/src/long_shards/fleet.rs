@@ -147,7 +147,7 @@ impl Fleet {
 
     /// Returns the number of shards that are waiting for their first attempt.
     pub fn backlog(&self) -> u64 {
-        self.hub.world.scheduler.all_work().map(|(_, work)| work.untouched_count()).sum()
+        self.hub.world.scheduler.all_work().map(|(_, work)| work.untouched().shard_count()).sum()
     }
 
     /// Returns how long an agent has held a shard of a job, if it holds one.

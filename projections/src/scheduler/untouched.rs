@@ -1,0 +1,119 @@
+//! The shards of a job that are waiting for their first attempt, as ranges that can be searched by size.
+
+use super::queue::{Room, Smallest};
+use crate::collections::{Bound, CowMap};
+use crate::jobs::Job;
+use forge_event::{EventIndex, Resources, Run, ShardIndex};
+use serde::{Deserialize, Serialize};
+
+/// While a job has fewer runs than this, they are cut wherever the tasks' needs change. That lets a task pass larger ones.
+const CUT_RUNS_MAX: u64 = 1024;
+
+/// Consecutive untouched shards of one stage, which start in order.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub(crate) struct UntouchedRun {
+    pub shards: Run,
+    /// The event that queued the shards.
+    pub origin: EventIndex,
+    /// What the first shard needs.
+    size: Resources,
+}
+
+impl Bound<UntouchedRun> for Smallest {
+    fn of(run: &UntouchedRun) -> Smallest {
+        Smallest(run.size)
+    }
+
+    fn merge(self, other: Smallest) -> Smallest {
+        Smallest(self.0.at_most(other.0))
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Untouched {
+    /// The runs, by their last shard.
+    runs: CowMap<ShardIndex, UntouchedRun, Smallest>,
+    shard_count: u64,
+}
+
+impl Untouched {
+    pub fn shard_count(&self) -> u64 {
+        self.shard_count
+    }
+
+    pub(crate) fn run_count(&self) -> usize {
+        self.runs.len() as usize
+    }
+
+    /// Returns the runs in ascending order.
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        self.runs.iter().map(|(_, run)| run.shards)
+    }
+
+    pub(crate) fn first(&self) -> Option<ShardIndex> {
+        self.runs().next().map(|run| run.first)
+    }
+
+    pub(crate) fn run_of(&self, shard: ShardIndex) -> Option<UntouchedRun> {
+        self.runs.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
+    }
+
+    /// Returns the first run from this shard on that starts with a shard that fits into `room`.
+    pub(crate) fn first_fitting(&self, from: ShardIndex, room: &Room) -> Option<Run> {
+        self.runs.search(from..=ShardIndex::MAX, |Smallest(size)| room.fits(*size)).next().map(|(_, run)| run.shards)
+    }
+
+    /// Returns the least amount of each resource with which a run starts.
+    pub(super) fn smallest(&self) -> Resources {
+        Smallest::within(&self.runs, 0..=ShardIndex::MAX)
+    }
+
+    /// Adds shards of one stage.
+    pub(super) fn add(&mut self, job: &Job, shards: Run, origin: EventIndex) {
+        self.shard_count += shards.count();
+        self.insert(job, shards, origin);
+    }
+
+    /// Removes shards, and returns the event that queued the last of them.
+    ///
+    /// # Panics
+    /// If one of the shards is not untouched.
+    pub(super) fn take(&mut self, job: &Job, mut shards: Run) -> EventIndex {
+        self.shard_count -= shards.count();
+        loop {
+            let UntouchedRun { shards: run, origin, .. } = self.run_of(shards.first).expect("the shards are untouched");
+            if run.first < shards.first {
+                self.insert(job, Run { first: run.first, last: shards.first - 1 }, origin);
+            }
+            if shards.last < run.last {
+                self.insert(job, Run { first: shards.last + 1, last: run.last }, origin);
+                return origin;
+            }
+            self.runs.remove(&run.last);
+            // There may now be room to cut the last run once more.
+            if let Some((_, &last)) = self.runs.last() {
+                self.insert(job, last.shards, last.origin);
+            }
+            if shards.last == run.last {
+                return origin;
+            }
+            shards.first = run.last + 1;
+        }
+    }
+
+    /// Stores a run, replacing any that ends with the same shard.
+    fn insert(&mut self, job: &Job, mut rest: Run, origin: EventIndex) {
+        let stage = job.stage_of(rest.first).expect("untouched shards are planned");
+        loop {
+            let alike_count = stage.needs.alike_count(stage.local(rest.first));
+            let is_cut = alike_count < rest.count() && self.runs.len() < CUT_RUNS_MAX;
+            let last = if is_cut { rest.first + (alike_count - 1) as ShardIndex } else { rest.last };
+            let size = stage.demand_of(rest.first).resources();
+            self.runs.insert(last, UntouchedRun { shards: Run { first: rest.first, last }, origin, size });
+            if !is_cut {
+                return;
+            }
+            rest.first = last + 1;
+        }
+    }
+}
