@@ -86,7 +86,7 @@ fn crates_have_no_forbidden_dependencies() {
             true,
         ),
         ("forge-network", "log/network", &["forge-log", "forge-protocol", "openraft", "redb"], true),
-        ("forge-agent", "hub/agent", &["forge-hub", "forge-log", "openraft", "redb"], false),
+        ("forge-agent", "hub/agent", &["forge-hub", "forge-log", "forge-projections", "openraft", "redb"], false),
         ("forge-client", "hub/client", &["forge-hub", "forge-agent", "forge-log", "forge-projections"], true),
         ("forge-api", "hub/api", &["forge-hub", "forge-log", "forge-projections", "openraft", "tokio"], false),
     ];

@@ -3,8 +3,8 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_contract::adapter::{Fault, SpecFault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Fault, SpecFault};
 
 /// Maximum length of client input quoted in a message.
 const EXCERPT_CHARS_MAX: usize = 40;

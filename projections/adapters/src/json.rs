@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 use core::fmt::Write;
-use forge_projections::adapter::Metadata;
+use forge_contract::adapter::Metadata;
 use serde_json::Value;
 
 /// The bit pattern of every NaN in a result. CPUs differ in the sign and payload of the NaNs they produce.

@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use forge_adapters::Registry;
-//! use forge_projections::adapter::Adapters;
+//! use forge_contract::adapter::Adapters;
 //! use serde_json::json;
 //!
 //! let adapter = Registry.newest("null").expect("a built-in kind");
@@ -52,7 +52,7 @@ pub mod shard_size;
 pub mod warnings;
 
 use alloc::vec::Vec;
-use forge_projections::adapter::{Adapter, Adapters};
+use forge_contract::adapter::{Adapter, Adapters};
 use results::{Document, ResultFormat};
 
 /// Everything that this crate provides for one kind of job.

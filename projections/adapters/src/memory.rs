@@ -1,7 +1,7 @@
 //! Turns a kernel's peak memory into the resources that its shards reserve.
 
+use forge_contract::adapter::UNRESERVED_BYTES_MAX;
 use forge_event::Resources;
-use forge_projections::adapter::UNRESERVED_BYTES_MAX;
 
 /// A shard that needs less memory than this reserves none.
 const RESERVED_BYTES_MIN: u64 = 32 << 20;

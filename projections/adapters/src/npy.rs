@@ -9,8 +9,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -7,8 +7,8 @@ use crate::encoding::{decode, encode};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Accumulator, FinishedStage};
 use forge_event::ShardIndex;
-use forge_projections::adapter::{Accumulator, FinishedStage};
 
 /// Approximate memory overhead per result.
 pub const ENTRY_BYTES: usize = 48;

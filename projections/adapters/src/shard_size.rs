@@ -1,7 +1,7 @@
 //! Chooses the shard size for jobs whose cells all cost about the same.
 
+use forge_contract::adapter::PlanHints;
 use forge_event::ShardIndex;
-use forge_projections::adapter::PlanHints;
 use serde::{Deserialize, Serialize};
 
 /// Target run time per shard, according to the cost model.

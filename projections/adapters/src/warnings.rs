@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Kind {

@@ -5,12 +5,12 @@ mod memory_blobs;
 
 pub use memory_blobs::MemoryBlobs;
 
+use forge_contract::adapter::{
+    Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer, Reliance,
+};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{
-    Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer, Reliance,
-};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::fmt;
@@ -44,7 +44,7 @@ impl<'a> MemoryHost<'a> {
         MemoryHost { resources, ..self }
     }
 
-    fn assert_within(&self, limit: forge_projections::adapter::UploadLimit) {
+    fn assert_within(&self, limit: forge_contract::adapter::UploadLimit) {
         let stored = self.stored.borrow();
         let bytes: u64 = stored.iter().map(|digest| self.blobs.bytes(digest).expect("it was stored")).sum();
         let blobs = stored.len() as u64;

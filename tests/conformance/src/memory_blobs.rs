@@ -1,7 +1,7 @@
 //! An in-memory blob store.
 
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 

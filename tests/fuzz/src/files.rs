@@ -6,7 +6,7 @@ use forge_adapters::command::Slice;
 use forge_adapters::command::{InputFile, Table};
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::npy;
-use forge_projections::adapter::Blobs;
+use forge_contract::adapter::Blobs;
 use serde_json::json;
 use std::path::{Component, Path};
 

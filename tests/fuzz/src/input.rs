@@ -1,8 +1,8 @@
 //! Presents the fuzzer's bytes to the adapters as a blob.
 
 use forge_adapters::Registry;
+use forge_contract::adapter::{Adapters, Blobs, Fault, JobProgress, MemoryCause, PlanHints};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Adapters, Blobs, Fault, JobProgress, MemoryCause, PlanHints};
 use serde_json::Value;
 use std::cell::Cell;
 

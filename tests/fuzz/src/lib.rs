@@ -4,7 +4,7 @@ mod files;
 mod frames;
 mod input;
 
-use forge_projections::adapter::UNRESERVED_BYTES_MAX;
+use forge_contract::adapter::UNRESERVED_BYTES_MAX;
 use input::Input;
 use std::fs;
 use std::path::Path;

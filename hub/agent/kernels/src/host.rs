@@ -3,8 +3,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::any::Any;
+use forge_contract::adapter::{Blobs, Fault, NoBlobs};
 use forge_event::{Digest, FailureCode, Resources};
-use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
 /// Why a shard stopped without a result.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,7 +71,7 @@ pub trait Host {
     }
 
     /// Returns whether a checkpoint is due. Applies only to resumable shards; see
-    /// [`resumable_cells`](forge_projections::adapter::Adapter::resumable_cells).
+    /// [`resumable_cells`](forge_contract::adapter::Adapter::resumable_cells).
     fn wants_checkpoint(&mut self, _cells_done: u64, _cells: u64) -> bool {
         false
     }

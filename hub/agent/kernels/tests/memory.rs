@@ -3,9 +3,9 @@
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{Kernel, MemoryBlobs};
+use forge_contract::adapter::*;
 use forge_event::{Digest, ShardIndex};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::*;
 use serde_json::{Value, json};
 use std::cell::Cell;
 

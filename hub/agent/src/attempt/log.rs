@@ -1,8 +1,8 @@
 //! The first and the last bytes that a task has printed.
 
 use crate::machine::disk;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 use forge_protocol::log::{LogPart, Stream, part_at};
 use std::fs::{self, File};
 use std::io;

@@ -3,8 +3,8 @@
 use super::ShardBlobs;
 use super::cache::WHOLE_BYTES_MAX;
 use forge_adapters::command::Slice;
+use forge_contract::adapter::Fault;
 use forge_event::Digest;
-use forge_projections::adapter::Fault;
 use forge_protocol::blocks::BLOCK_BYTES;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;

@@ -3,8 +3,8 @@
 use crate::machine::disk;
 use forge_api::Code;
 use forge_client::{Client, Config, Error, Sink, Timeouts, Upload, UploadOptions};
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Fault;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::collections::VecDeque;

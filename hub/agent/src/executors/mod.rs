@@ -79,8 +79,8 @@ pub(crate) fn prepare(data: &Path) {
 mod tests {
     use super::*;
     use forge_adapters::Registry;
+    use forge_contract::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
     use forge_kernels::host::Bare;
-    use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 
     /// Records progress reports and cancels after `stop_at` of them.
     struct Recorder {

@@ -119,7 +119,7 @@ impl Executor for BuiltIn {
     }
 
     fn version(&self) -> u16 {
-        use forge_projections::adapter::Adapters;
+        use forge_contract::adapter::Adapters;
         forge_adapters::Registry.newest(self.0).expect("a built-in kernel has an adapter").version()
     }
 

@@ -1,7 +1,7 @@
 //! Disk helpers. A full disk is the agent's problem rather than the shard's, and is reported with its own code.
 
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::ops::Range;

@@ -11,8 +11,8 @@ use forge_adapters::climate_pca::source::{Dataset, Source};
 use forge_adapters::encoding::encode;
 use forge_adapters::faults::FileFault;
 use forge_adapters::number::Number;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 use hdf5_reader::{FilterRegistry, Hdf5File};
 use netcdf_reader::{
     BlockCacheStorage, Error, NcAttrValue, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo, NcSliceInfoElem, NcType,

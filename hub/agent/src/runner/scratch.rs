@@ -6,9 +6,9 @@ use super::message::WORK;
 use super::tree;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::{self, split};
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::Fault;
 use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -220,7 +220,7 @@ impl Scratch {
         String::from_utf8_lossy(&text).into_owned()
     }
 
-    /// Reads a range of a file in parts, as [`Blobs::put`](forge_projections::adapter::Blobs::put) takes them.
+    /// Reads a range of a file in parts, as [`Blobs::put`](forge_contract::adapter::Blobs::put) takes them.
     pub fn parts(&self, name: String, range: Range<u64>) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
         split(range).map(move |part| self.read_range(&name, part))
     }

@@ -3,10 +3,10 @@
 use super::report::Report;
 use crate::attempt::{Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
+use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Blobs, NoBlobs};
 use forge_protocol::TaskTerms;
 use std::any::Any;
 use std::sync::Arc;

@@ -9,8 +9,8 @@ use crate::shard_results::ShardResults;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, MemoryCause};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, MemoryCause};
 
 /// Buffer size for output rows.
 const BUFFER_BYTES: u64 = 8 << 20;

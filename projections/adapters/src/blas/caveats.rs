@@ -14,8 +14,8 @@ use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Side of the blocks in which the two triangles are compared.
 const BLOCK_SIDE: u64 = 512;

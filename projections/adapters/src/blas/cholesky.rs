@@ -15,8 +15,8 @@ use crate::npy::Dtype;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of tiles along the diagonal. A plan lists up to 32 × 32 finished tiles inline.

@@ -11,7 +11,7 @@ pub use super::gemm::transposed;
 use super::freivalds::dot;
 use super::view::MatrixView;
 use alloc::vec::Vec;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_contract::adapter::{Blobs, Fault};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Conditioning {

@@ -18,7 +18,7 @@ use crate::check_rng::CheckRng;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_contract::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the vectors, which bounds the memory. Longer dimensions are processed in pieces.

@@ -7,8 +7,8 @@ use super::payload::{Product, ProductTile, Tile};
 use super::spec::{Op, Spec};
 use alloc::format;
 use core::ops::Range;
+use forge_contract::adapter::{Fault, ShardCosts};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Fault, ShardCosts};
 use serde::{Deserialize, Serialize};
 
 pub const TILES_MAX: u64 = 65_536;

@@ -35,11 +35,11 @@ use alloc::format;
 use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use factor::Conditioning;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
     Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use grid::Grid;
 use payload::{Payload, TileResult};
 use result::BlasResult;

@@ -8,8 +8,8 @@ use super::grid::Grid;
 use super::payload::Tile;
 use super::view::MatrixView;
 use alloc::vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Runs;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Maximum number of rows of tiles that one check names. Finding one agent's error recalls all of its tiles.
 const SUSPECT_BANDS_MAX: usize = 16;

@@ -7,8 +7,8 @@ use crate::faults::Faults;
 use crate::npy::{Dtype, Header};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Blobs;
 
 /// Maximum size of the output's entries, which is also the limit for an uploaded file.
 const OUTPUT_BYTES_MAX: u64 = 64 << 30;

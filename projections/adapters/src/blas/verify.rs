@@ -13,8 +13,8 @@ use crate::npy::Dtype;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// The result is malformed, or belongs to another shard.
 pub const CHECK_FORM: u32 = 1 << 0;

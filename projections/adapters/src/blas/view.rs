@@ -6,8 +6,8 @@ use crate::number::Number;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Size of a sequential read. It stays in the L2 cache while it is decoded.

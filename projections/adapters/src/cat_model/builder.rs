@@ -10,8 +10,8 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Fault;
 
 /// Steps longer than this many hours produce a warning.
 const GAP_H: f64 = 12.0;

@@ -5,8 +5,8 @@ use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// The encoding indicated by the byte order mark. A file without one is UTF-8 or Latin-1.
 #[derive(Clone, Copy, Debug)]

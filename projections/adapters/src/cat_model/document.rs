@@ -14,7 +14,7 @@ use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_projections::adapter::{Blobs, Fault, FinishedStage};
+use forge_contract::adapter::{Blobs, Fault, FinishedStage};
 
 /// With a record at least this many years long, `years` is expected to agree with it.
 const SPAN_YEARS_MIN: f64 = 10.0;

@@ -6,8 +6,8 @@ use crate::json::write;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Size of an encoded row.
 pub const ROW_BYTES: usize = 36;

@@ -14,8 +14,8 @@ use crate::warnings::Warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 
 pub const POINTS_MAX: usize = 1 << 21;
 /// Number of points in a leaf of the k-d tree.

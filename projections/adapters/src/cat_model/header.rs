@@ -5,8 +5,8 @@ use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// Maximum number of column names in a message.
 const LISTED_MAX: usize = 12;

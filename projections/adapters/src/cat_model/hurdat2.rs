@@ -9,8 +9,8 @@ use super::table::{Row, fault};
 use super::time::{compact, year};
 use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
 use alloc::format;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 const PENV: f64 = 1010.0;
 const FIELDS_MIN: usize = 8;

@@ -15,8 +15,8 @@ use super::tracks::STEP_H_MAX;
 use super::units::{AIR_PRESSURE, Column, RADIUS, TEN_MINUTES, WIND};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 const VMAX: [&str; 21] = [
     "vmax",

@@ -15,8 +15,8 @@ use crate::faults::Faults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// How much of each file the hub parses.
 pub const HUB_BYTES_MAX: u64 = 512 * 1024;

@@ -6,8 +6,8 @@ use crate::faults::{Faults, excerpt};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// For each of our names, the name of the column in the file.
 pub type Mapping = BTreeMap<String, String>;

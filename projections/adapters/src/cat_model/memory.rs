@@ -8,7 +8,7 @@ use super::inputs::HUB_BYTES_MAX;
 use super::spec::Spec;
 use super::terms::Step;
 use super::tracks::{ID_BYTES, TRACKS_MAX};
-use forge_projections::adapter::{Blobs, Fault, MemoryCause};
+use forge_contract::adapter::{Blobs, Fault, MemoryCause};
 
 const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split the tracks across several jobs" };
 const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fewer members or tracks" };

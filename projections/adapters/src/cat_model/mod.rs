@@ -44,11 +44,11 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
     ShardCosts, SpecFault, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use formats::{Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
 use serde_json::Value;

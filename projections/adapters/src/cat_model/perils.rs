@@ -4,8 +4,8 @@ use super::header::Header;
 use super::table::{Row, fault, is_missing};
 use crate::faults::excerpt;
 use alloc::format;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// The codes that include tropical cyclone wind.
 const WIND: [&str; 4] = ["WTC", "WW1", "WW2", "AA1"];

@@ -18,8 +18,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
 
 /// Maximum number of events per job.
 pub const CELLS_MAX: u64 = 1 << 22;

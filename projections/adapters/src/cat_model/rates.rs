@@ -5,8 +5,8 @@ use crate::npy::{HEADER_BYTES_MAX, Header};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, MemoryCause};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 use serde::{Deserialize, Serialize};
 
 /// Maximum annual rate of a single track.

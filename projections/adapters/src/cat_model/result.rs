@@ -7,7 +7,7 @@ use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_projections::adapter::Metadata;
+use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 

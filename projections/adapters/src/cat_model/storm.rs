@@ -19,8 +19,8 @@ use super::units::TEN_MINUTES;
 use super::wind::{KNOT_MS, NAUTICAL_KM};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 pub const FIELDS_MIN: usize = 10;
 /// Maximum number of index columns before the year.

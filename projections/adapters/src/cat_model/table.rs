@@ -12,8 +12,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 
 pub const ROW_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of fields per row.

@@ -10,8 +10,8 @@ use super::table::{Row, fault};
 use crate::warnings::Warnings;
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// Maximum number of steps across all locations.
 pub const STEPS_MAX: usize = 1 << 22;

@@ -11,8 +11,8 @@ use super::tracks::STEP_H_MAX;
 use super::units::{AIR_PRESSURE, Column, RADIUS, WIND};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 #[derive(Debug)]
 struct Columns {

@@ -9,8 +9,8 @@ use super::wind::{KNOT_MS, NAUTICAL_KM};
 use crate::faults::excerpt;
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 
 /// Ratio of the 10-minute to the 1-minute sustained wind.
 pub const TEN_MINUTES: f64 = 0.88;

@@ -9,8 +9,8 @@ use super::memory::parsed_max;
 use super::plan::stage;
 use super::spec::Spec;
 use super::terms::VALUE_MAX;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::ShardIndex;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Bit flags for failed checks.
 pub const FORM: u32 = 1;

@@ -10,8 +10,8 @@ use crate::npy::Dtype;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 
 /// The mean of a point that is missing in some samples. That of a point that is missing in all is NaN.
 pub const PARTLY_MISSING: f64 = f64::INFINITY;

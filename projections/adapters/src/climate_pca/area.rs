@@ -14,8 +14,8 @@ use crate::npy;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, SpecFault};
 use serde::{Deserialize, Serialize};
 
 pub const POINTER: &str = "/spec/area";

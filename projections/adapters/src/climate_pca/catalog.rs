@@ -12,8 +12,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, SpecFault};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of means: grid points times groups of samples.

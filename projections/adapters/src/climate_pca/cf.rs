@@ -15,8 +15,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, SpecFault};
 
 /// Maximum number of names listed in an error.
 const NAMES_MAX: usize = 20;

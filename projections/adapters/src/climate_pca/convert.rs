@@ -16,8 +16,8 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault, MemoryCause, SpecFault, UploadLimit};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, MemoryCause, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a piece. An agent holds one in memory.

@@ -12,7 +12,7 @@ use crate::npy::{Dtype, Header};
 use crate::results::{Document, File, Float};
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_projections::adapter::{Blobs, Fault, JobProgress};
+use forge_contract::adapter::{Blobs, Fault, JobProgress};
 
 /// Returns the serialized result document, which depends only on the spec and the inputs.
 ///

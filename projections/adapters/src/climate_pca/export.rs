@@ -10,8 +10,8 @@ use crate::results::Float;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 
 const NC_CHAR: u32 = 2;
 const NC_INT: u32 = 4;

@@ -8,8 +8,8 @@ use crate::encoding::at_most;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
-use forge_projections::adapter::SpecFault;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of grid points, including masked ones.

@@ -6,8 +6,8 @@ use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// Maximum number of files in a manifest.
 pub const FILES_MAX: usize = 32_768;

@@ -12,8 +12,8 @@ use super::source::Format;
 use super::stage::{Conversion, ORDER_MAX, Size, Stage, Step};
 use crate::memory::shard_resources;
 use crate::npy;
+use forge_contract::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
 use forge_event::Resources;
-use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
 
 /// The most memory that the solve stage may need.
 pub const SOLVER_BYTES_MAX: u64 = 4 << 30;

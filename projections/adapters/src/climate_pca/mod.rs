@@ -45,11 +45,11 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
     ShardCosts, SpecFault, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use serde_json::Value;
 use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};

@@ -7,8 +7,8 @@ use super::spec::Spec;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 
 /// A residual above this fraction of its eigenvalue is reported. It bounds the relative error of the eigenvalue.
 const RESIDUAL_WARNING: f64 = 1e-6;

@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, MemoryCause};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, MemoryCause};
 
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
 /// Upper bound on the memory of a parsed header. Each empty attribute grows from 12 bytes to 56, in a list that grows by

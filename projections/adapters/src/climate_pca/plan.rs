@@ -18,8 +18,8 @@ use crate::shard_size::cells_per_shard;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
 /// Maximum number of shards in the mean stage, and of tiles along a side of the Gram matrix. Plans list their results.
 pub const MEAN_SHARDS_MAX: u64 = 64;

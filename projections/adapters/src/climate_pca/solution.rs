@@ -6,8 +6,8 @@
 use super::anomalies::doubles;
 use super::stage::Size;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Eigenvalues and residuals below this fraction of the largest eigenvalue are rounding error.
 pub const NEGLIGIBLE: f64 = 1e-11;

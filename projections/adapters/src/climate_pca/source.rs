@@ -12,8 +12,8 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of samples across all members.

@@ -10,8 +10,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
-use forge_projections::adapter::SpecFault;
 
 /// Returns the times of all samples, or `None` unless all members have comparable ones.
 pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> Option<Times> {

@@ -14,8 +14,8 @@ use crate::npy::{Dtype, Header};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault};
 
 /// The result or a listing cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;

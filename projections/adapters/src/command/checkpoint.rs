@@ -6,8 +6,8 @@
 use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX};
 use crate::encoding;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, EntryKind, Fault, TreeEntry};
 use forge_event::{Digest, FailureCode, LeaseId};
-use forge_projections::adapter::{Blobs, EntryKind, Fault, TreeEntry};
 use serde::{Deserialize, Serialize};
 
 /// The exit code that means "my state is saved; start me again".

@@ -19,8 +19,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Column, Fault, Inputs, SpecFault, TaskNeeds, TreeEntry};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Column, Fault, Inputs, SpecFault, TaskNeeds, TreeEntry};
 
 /// How many rows are checked between two calls of [`Blobs::ensure_wanted`].
 const ROWS_PER_POLL: u64 = 4096;

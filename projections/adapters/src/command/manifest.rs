@@ -6,9 +6,9 @@ use crate::faults::FileFault;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, MemoryCause};
+use forge_contract::adapter::{EntryKind, Slice, TreeEntry};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, MemoryCause};
-use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
 use serde::{Deserialize, Serialize};
 
 pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use smaller tables or fewer input files" };

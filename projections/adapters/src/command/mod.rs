@@ -30,7 +30,7 @@ pub mod variables;
 pub mod verify;
 
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
-pub use forge_projections::adapter::{EntryKind, Slice, TreeEntry};
+pub use forge_contract::adapter::{EntryKind, Slice, TreeEntry};
 pub use grid::Grid;
 pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
@@ -59,11 +59,11 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::{Digest, FailureCode, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
     TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, ShardIndex};
 use result::CommandResult;
 use serde_json::Value;
 use tasks::PlanHead;

@@ -6,9 +6,9 @@ use crate::faults::Faults;
 use crate::fields::{Type, duration, list};
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use forge_event::limits::WORDS_MAX;
 use forge_event::{Digest, DurationMs, FailureCode};
-use forge_projections::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -3,8 +3,8 @@
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
 use crate::encoding;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, MemoryCause, Slice, TreeEntry};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, MemoryCause, Slice, TreeEntry};
 use serde::{Deserialize, Serialize};
 
 const OUTPUTS: MemoryCause = MemoryCause { pointer: "/spec/outputs", fix: "write fewer output files" };

@@ -16,8 +16,8 @@ use crate::faults::{Faults, FileFault};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault, NoBlobs, Plan, SpecFault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, NoBlobs, Plan, SpecFault};
 
 const INPUTS: &str = "/spec/inputs";
 /// Size of the parts in which a table is written.

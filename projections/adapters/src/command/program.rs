@@ -11,8 +11,8 @@ use crate::encoding;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Maximum total size of a task's arguments and of the values in its `env`. Linux allows about twice as much.

@@ -7,7 +7,7 @@ use crate::results::{Document, unsigned};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt::Debug;
-use forge_projections::adapter::Metadata;
+use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

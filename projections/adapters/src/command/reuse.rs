@@ -12,8 +12,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault, TaskNeeds};
 use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
-use forge_projections::adapter::{Blobs, Fault, TaskNeeds};
 
 /// How much of the shared inputs, and of a task's own, is searched for [`Mentions`], starting with the smallest files.
 const SHARED_BYTES_MAX: u64 = 16 << 20;

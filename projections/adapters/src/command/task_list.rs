@@ -4,7 +4,7 @@ use super::tasks::{Parameter, Tasks};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_projections::adapter::{Blobs, Fault, TreeEntry};
+use forge_contract::adapter::{Blobs, Fault, TreeEntry};
 
 /// Like [`Tasks`], over all plans of a job. A task's value is blank for a parameter that only other tasks have.
 #[derive(Clone, Debug, Default)]

@@ -6,8 +6,8 @@ use crate::encoding::{self};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use forge_contract::adapter::{TaskOutcome, TaskVerdict};
 use forge_event::{Digest, DurationMs};
-use forge_projections::adapter::{TaskOutcome, TaskVerdict};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -294,9 +294,9 @@ pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
 mod tests {
     use super::*;
     use alloc::{format, vec};
+    use forge_contract::adapter::{EntryKind, TreeEntry};
     use forge_event::Digest;
     use forge_event::limits::INLINE_BYTES_MAX;
-    use forge_projections::adapter::{EntryKind, TreeEntry};
 
     #[test]
     fn largest_result_fits_into_the_log() {

@@ -9,8 +9,8 @@ use crate::faults::excerpt;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_contract::adapter::{Blobs, Fault, SpecFault, TaskNeeds};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault, SpecFault, TaskNeeds};
 use serde::{Deserialize, Serialize};
 
 /// A parameter of a job.

@@ -4,8 +4,8 @@ use super::path::{check_path, collision, resolve_link};
 use crate::faults::{FileFault, excerpt};
 use alloc::format;
 use alloc::string::String;
+use forge_contract::adapter::{EntryKind, TreeEntry};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{EntryKind, TreeEntry};
 
 /// Maximum number of entries in a tree: a job's inputs, or the outputs of one task.
 pub const TREE_ENTRIES_MAX: usize = 100_000;

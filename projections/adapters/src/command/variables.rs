@@ -5,9 +5,9 @@
 use crate::encoding;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 pub const HIDDEN: &str = "<hidden>";

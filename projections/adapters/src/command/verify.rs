@@ -5,8 +5,8 @@ use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, par
 use super::tasks::PlanHead;
 use super::{Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
 pub const CHECK_DECODE: u32 = 1 << 0;

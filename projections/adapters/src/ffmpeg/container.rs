@@ -5,7 +5,7 @@ use super::source_size::{HEAD_BYTES, MATROSKA, boxes, matroska_frame};
 use super::stages::BlobRef;
 use alloc::vec;
 use core::ops::Range;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_contract::adapter::{Blobs, Fault};
 
 const MATROSKA_SEGMENT: [u8; 4] = [0x18, 0x53, 0x80, 0x67];
 /// Subtitle styles and other tracks' headers can come before the video's.

@@ -10,8 +10,8 @@ use super::source_size::SourceSize;
 use super::spec::{Deinterlace, Video};
 use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
 use alloc::vec::Vec;
+use forge_contract::adapter::{ShardCosts, UploadLimit};
 use forge_event::{Resources, ShardIndex};
-use forge_projections::adapter::{ShardCosts, UploadLimit};
 
 const MIB: u64 = 1 << 20;
 /// An ffmpeg process without any frames, plus the agent's buffers.

@@ -32,11 +32,11 @@ use crate::shard_results::ShardResults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use codec::Word;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
     Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use serde_json::Value;
 use spec::Spec;
 use stages::Stage;

@@ -4,8 +4,8 @@ use super::codec::{AudioCodec, Word};
 use crate::encoding::{self, at_most};
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 pub const OUTLINE_BYTES_MAX: u64 = 256 << 10;

@@ -19,8 +19,8 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_event::{Digest, FailureCode, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 
 /// Maximum number of segments in a shard. Each is a blob of its result.
 const GROUP_LEN_MAX: u64 = 64;

@@ -8,7 +8,7 @@ use crate::results::{Document, File, Numbers, list_of, unsigned, warnings_field}
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_projections::adapter::Metadata;
+use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -10,8 +10,8 @@ use super::stages::{
 };
 use crate::encoding::decode;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
+use forge_contract::adapter::whole_number;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::whole_number;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 

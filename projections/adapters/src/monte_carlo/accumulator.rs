@@ -15,8 +15,8 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Accumulator, Estimate};
 use forge_event::ShardIndex;
-use forge_projections::adapter::{Accumulator, Estimate};
 
 /// The statistics of all samples merged so far.
 #[derive(Clone, Debug)]

@@ -5,8 +5,8 @@ use crate::npy::Header;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Blobs;
 
 /// Maximum column length. Each resample takes about 10 ns per value.
 pub const VALUES_MAX: u64 = 1 << 22;

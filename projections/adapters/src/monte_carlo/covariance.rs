@@ -10,8 +10,8 @@ use crate::npy::{HEADER_BYTES_MAX, Header};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Blobs;
 
 /// Maximum number of assets. Above about 75, a full-precision covariance no longer fits in a spec and must be a blob.
 pub const ASSETS_MAX: usize = 512;

@@ -31,12 +31,12 @@ use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
     SpecFault,
 };
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use model::Model;
 use plan::ShardLayout;
 use serde_json::Value;

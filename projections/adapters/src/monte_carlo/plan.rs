@@ -12,9 +12,9 @@ use crate::faults::Faults;
 use crate::shard_size::{EqualShards, cells_per_shard, largest_fit};
 use alloc::format;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Plan, PlanHints};
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::{FailureCode, ShardIndex};
-use forge_projections::adapter::{Plan, PlanHints};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards when the planner chooses the shard size.

@@ -4,8 +4,8 @@ use super::result::NullResult;
 use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use forge_contract::adapter::Accumulator;
 use forge_event::ShardIndex;
-use forge_projections::adapter::Accumulator;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Counter {

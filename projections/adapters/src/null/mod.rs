@@ -11,11 +11,11 @@ use crate::faults::Faults;
 use crate::json;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{FailureCode, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, SpecFault,
 };
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::{FailureCode, ShardIndex};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -9,8 +9,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
+use forge_contract::adapter::Blobs;
 use forge_event::FailureCode;
-use forge_projections::adapter::Blobs;
 
 /// The number of offsets that are checked at a time.
 const PART_OFFSETS: u64 = 1 << 16;

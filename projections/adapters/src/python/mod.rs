@@ -28,11 +28,11 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::{Digest, FailureCode, JobId, ShardIndex};
-use forge_projections::adapter::{
+use forge_contract::adapter::{
     Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
     SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
 };
+use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use result::PythonResult;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -6,9 +6,9 @@ use crate::encoding;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// The payload of a shard.

@@ -6,7 +6,7 @@ use crate::results::report::{Report, Summary};
 use crate::results::{Document, unsigned};
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_projections::adapter::Metadata;
+use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

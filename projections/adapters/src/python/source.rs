@@ -4,8 +4,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

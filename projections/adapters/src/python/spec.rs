@@ -6,8 +6,8 @@ use crate::faults::FileFault;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, SpecFault};
 use serde::{Deserialize, Serialize};
 
 /// What to call, with which items. `hub/docs/reference/jobs.md` describes the fields.

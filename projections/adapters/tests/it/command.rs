@@ -6,8 +6,8 @@ use forge_adapters::command::{
     Tasks, TreeEntry, manifest,
 };
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use forge_event::Digest;
-use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use serde_json::{Value, json};
 
 struct Job {

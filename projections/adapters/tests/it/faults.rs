@@ -2,7 +2,7 @@
 
 use crate::bad_input::Cases;
 use forge_adapters::Registry;
-use forge_projections::adapter::{Adapters, JobProgress, PlanHints, SpecFault};
+use forge_contract::adapter::{Adapters, JobProgress, PlanHints, SpecFault};
 use serde_json::{Value, json};
 
 fn good(model: &str) -> Value {

@@ -2,7 +2,7 @@
 
 use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_adapters::{Registry, descriptions};
-use forge_projections::adapter::{Adapters, CheckedSpec, SpecFault};
+use forge_contract::adapter::{Adapters, CheckedSpec, SpecFault};
 use serde_json::{Map, Value, json};
 
 /// Codes of faults in a value itself, as opposed to its relation to other fields.

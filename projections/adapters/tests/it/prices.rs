@@ -1,10 +1,10 @@
 //! A job's price is independent of sharding, apart from rounding up each shard.
 
 use forge_adapters::Registry;
+use forge_contract::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
+use forge_contract::ledger::Price;
 use forge_event::Rate;
 use forge_event::limits::JOB_SHARDS_MAX;
-use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
-use forge_projections::ledger::Price;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use forge_adapters::command::{
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Call, Payload, Python};
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use forge_event::DurationMs;
-use forge_projections::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use serde_json::{Value, json};
 
 struct Job {

@@ -22,8 +22,8 @@ use forge_adapters::cat_model::formats::{
 use forge_adapters::cat_model::inputs;
 use forge_adapters::cat_model::spec::MEMBERS_MAX;
 use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::{Blobs, Fault};
 use perturb::Walk;
 use portfolio::Portfolio;
 

@@ -89,7 +89,7 @@ pub fn leading(
 
 /// Returns a number between −1 and 1, by SplitMix64.
 fn noise(index: u64) -> f64 {
-    forge_projections::random::split_mix(0, index) as i64 as f64 / i64::MAX as f64
+    forge_contract::random::split_mix(0, index) as i64 as f64 / i64::MAX as f64
 }
 
 #[cfg(test)]

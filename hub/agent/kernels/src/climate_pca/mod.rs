@@ -17,8 +17,8 @@ use forge_adapters::climate_pca::solution::Solution;
 use forge_adapters::climate_pca::stage::{Payload, ShardResult, Stage, Step};
 use forge_adapters::encoding::decode;
 use forge_adapters::npy::{Dtype, Header};
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
 
 /// Runs a shard with [`ReferenceGemm`] and without a NetCDF-4 reader.
 ///

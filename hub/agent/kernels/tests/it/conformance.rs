@@ -3,9 +3,9 @@
 use forge_adapters::Registry;
 use forge_adapters::null::Payload;
 use forge_conformance::{Kernel, MemoryBlobs, TestJob};
+use forge_contract::adapter::Adapters;
 use forge_kernels::host::{Bare, Host, Stop};
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
 
 fn null(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {

@@ -6,9 +6,9 @@ use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
 use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Operation, Payload, ProbeResult, SegmentFile, Stage};
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::FailureCode;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::{Value, json};
 
 /// A job whose shards' results are made up.

@@ -3,10 +3,10 @@
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_contract::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 use forge_event::digest::hex;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 use serde_json::{Value, json};
 
 /// Returns the plan and the first shard's payload, result and accumulator in hex, followed by the result document.

@@ -6,8 +6,8 @@ use crate::blobs::is_refusal;
 use crate::machine::disk;
 use crate::runner::{Workspace, tree};
 use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Fault;
 use std::os::unix::fs::FileExt;
 
 /// Stores the checkpoint paths and the outputs so far. Returns [`Outcome::Checkpointed`], or why the task fails.

@@ -6,7 +6,7 @@
 use crate::attempt::{Logs, Stream};
 use crate::runner::Isolation;
 use forge_adapters::command::Outcome;
-use forge_projections::adapter::Fault;
+use forge_contract::adapter::Fault;
 
 /// How much of the end of stderr is searched.
 const TAIL_BYTES: u64 = 4096;

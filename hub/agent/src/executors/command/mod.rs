@@ -21,9 +21,9 @@ use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, 
 use forge_adapters::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
 };
+use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{FailureCode, JobId};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Adapter, Blobs, Fault};
 use rustix::io::Errno;
 use sandboxes::Provided;
 use std::collections::BTreeSet;

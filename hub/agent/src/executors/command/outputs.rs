@@ -6,8 +6,8 @@ use forge_adapters::command::{
     EntryKind, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TreeEntry,
     check_path, resolve_link,
 };
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
-use forge_projections::adapter::Fault;
 use rustix::fs::{FileType, readlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use crate::attempt::Contents;
 use crate::machine::disk;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use forge_projections::adapter::Fault;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -6,9 +6,9 @@ use crate::blobs::{ShardBlobs, Upload, is_refusal};
 use forge_adapters::command::{
     self, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
 };
+use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode, LeaseId};
 use forge_kernels::host::Stop;
-use forge_projections::adapter::Fault;
 use std::collections::BTreeSet;
 
 use std::sync::Arc;

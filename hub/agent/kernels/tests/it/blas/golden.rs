@@ -3,8 +3,8 @@
 use super::{SplitMix64, definite, npy};
 use forge_adapters::Registry;
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_contract::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_event::digest::hex;
-use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::{Value, json};
 
 /// Returns each stage's plan, last payload, last result and accumulator in hex, followed by the result document.

@@ -3,8 +3,8 @@
 use super::{Real, SplitMix64, cholesky, conforming, definite, every_tile, gemm, npy, stored, test_job, transposed};
 use forge_adapters::blas::Blas;
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::Adapter;
 use forge_event::FailureCode;
-use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 
 fn tiles() -> Vec<Value> {

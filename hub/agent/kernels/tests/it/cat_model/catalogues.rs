@@ -2,7 +2,7 @@
 
 use super::{EXPOSURE, Job, aal, near, warning};
 use forge_adapters::cat_model::CatModel;
-use forge_projections::adapter::Adapter;
+use forge_contract::adapter::Adapter;
 use serde_json::{Value, json};
 
 const NATIVE: [&str; 2] = ["track,node,dt_h,lat,lon,vmax_ms,pcen_mb,rmax_km", "a,{step},3,25.5,{lon},50,940,30"];

@@ -7,10 +7,10 @@ use forge_adapters::cat_model::formats::{Payload, ShardResult, Stage, Years, dec
 use forge_adapters::cat_model::verify;
 use forge_adapters::shard_size::EqualShards;
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_contract::adapter::{Adapters, JobProgress, PlanHints};
 use forge_event::Digest;
 use forge_kernels::cat_model as kernel;
 use forge_kernels::host::Stop;
-use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
 
 #[test]
 fn a_wrong_row_is_flagged_by_its_bit() {

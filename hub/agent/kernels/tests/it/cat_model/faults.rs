@@ -3,8 +3,8 @@
 use super::{EXPOSURE, Job, TRACKS, base_spec};
 use forge_adapters::Registry;
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapters, SpecFault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
 const HEADER: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n";

@@ -3,9 +3,9 @@
 use super::{Job, base_spec};
 use forge_adapters::Registry;
 use forge_conformance::MemoryHost;
+use forge_contract::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, PlanHints};
 use forge_event::digest::hex;
 use forge_kernels::cat_model as kernel;
-use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, PlanHints};
 use serde_json::json;
 
 const TRACKS: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n\

@@ -6,10 +6,10 @@ use forge_adapters::cat_model::formats::{Parsed, Payload, decode, encode};
 use forge_adapters::cat_model::inputs::HUB_BYTES_MAX;
 use forge_adapters::cat_model::verify;
 use forge_conformance::{MemoryHost, TestJob};
+use forge_contract::adapter::{Adapters, JobProgress, PlanHints};
 use forge_event::FailureCode;
 use forge_kernels::cat_model as kernel;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
 use serde_json::{Value, json};
 use std::ops::Range;
 

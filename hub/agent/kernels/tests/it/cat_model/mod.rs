@@ -13,9 +13,9 @@ mod terms;
 use forge_adapters::Registry;
 use forge_adapters::cat_model::elt;
 use forge_conformance::{MemoryBlobs, TestJob};
+use forge_contract::adapter::Adapters;
 use forge_event::Digest;
 use forge_kernels::cat_model as kernel;
-use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
 
 const TRACKS: &str = include_str!("../../../../../../tests/oracles/data/cat_model_tracks.csv");

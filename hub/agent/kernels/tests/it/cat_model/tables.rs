@@ -3,8 +3,8 @@
 use super::{EXPOSURE, Job, TRACKS, base_spec, float, near};
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
+use forge_contract::adapter::{Adapters, SpecFault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
 fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {

@@ -6,10 +6,10 @@ use super::{bench, outcome, spec_of};
 use forge_adapters::climate_pca::source::{Format, PlainFile};
 use forge_adapters::climate_pca::{ClimatePca, cf};
 use forge_conformance::{MemoryBlobs, TestJob};
+use forge_contract::adapter::Adapter;
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::climate_pca::run_with;
 use forge_kernels::host::Host;
-use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 
 fn areas() -> Vec<f64> {

@@ -3,8 +3,8 @@
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapter, SpecFault};
 use forge_event::FailureCode;
-use forge_projections::adapter::{Adapter, SpecFault};
 use serde_json::{Value, json};
 
 fn good(blobs: &MemoryBlobs) -> Value {

@@ -8,9 +8,9 @@ use forge_adapters::climate_pca::stage::{Input, Payload, ShardResult, Stage, Ste
 use forge_adapters::climate_pca::verify::CHECK_MODES;
 use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
+use forge_contract::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::FailureCode;
 use forge_kernels::host::Host;
-use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use serde_json::{Value, json};
 
 /// A stage's plan, results and accumulator.

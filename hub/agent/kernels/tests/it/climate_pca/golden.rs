@@ -12,10 +12,10 @@ use forge_adapters::climate_pca::stage::{Matrix, Payload, Piece, Size, Stage, St
 use forge_adapters::encoding::encode;
 use forge_adapters::npy::Dtype;
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::{Adapter, Reducer};
 use forge_event::Digest;
 use forge_event::digest::hex;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_projections::adapter::{Adapter, Reducer};
 use serde_json::json;
 
 #[test]

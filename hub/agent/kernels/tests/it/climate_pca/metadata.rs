@@ -7,7 +7,7 @@ use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::netcdf::Header;
 use forge_adapters::climate_pca::source::{Dataset, PlainFile};
 use forge_conformance::MemoryBlobs;
-use forge_projections::adapter::Adapter;
+use forge_contract::adapter::Adapter;
 use serde_json::{Value, json};
 use std::ops::Range;
 

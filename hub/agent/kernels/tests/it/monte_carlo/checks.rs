@@ -8,11 +8,11 @@ use forge_adapters::monte_carlo::spec::Spec;
 use forge_adapters::monte_carlo::summary::{FloatBits, Summary};
 use forge_adapters::monte_carlo::tail::TailValue;
 use forge_adapters::monte_carlo::verify::*;
+use forge_contract::adapter::{Adapter, JobProgress, NoBlobs, PlanHints};
 use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::adapter::{Adapter, JobProgress, NoBlobs, PlanHints};
 use serde_json::{Value, json};
 
 const CELLS: ShardLayout = ShardLayout { cells: 300, values: 0, part: None };

@@ -13,11 +13,11 @@ use forge_adapters::Registry;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::summary::Summary;
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_contract::adapter::{Adapters, JobProgress, PlanHints, Reducer};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo as kernel;
 use forge_kernels::monte_carlo::draws::Draws;
 use forge_kernels::monte_carlo::evaluator::Evaluator;
-use forge_projections::adapter::{Adapters, JobProgress, PlanHints, Reducer};
 use serde_json::Value;
 
 fn adapter() -> &'static dyn Reducer {

@@ -4,12 +4,12 @@ use super::{adapter, evaluated, run};
 
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, TestJob};
+use forge_contract::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Bare, Stop};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::{self as kernel, ShardRun};
-use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

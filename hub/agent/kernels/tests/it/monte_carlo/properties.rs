@@ -2,9 +2,9 @@
 
 use super::adapter;
 use forge_adapters::monte_carlo::summary::Summary;
+use forge_contract::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

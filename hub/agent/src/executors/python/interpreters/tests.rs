@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::runner::{Isolation, Sandbox, readable};
+use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_kernels::host::Bare;
-use forge_projections::adapter::{Blobs, NoBlobs};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
