@@ -1,8 +1,8 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
+use crate::attempt::Attempt;
 use crate::remedy::Suggestion;
 use crate::schema;
-use crate::task_attempt::EarlierAttempt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -33,9 +33,9 @@ pub struct Explanation {
     /// For a job that reuses another, and for its tasks: what was reused, and what has changed. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reuse: Vec<String>,
-    /// For a task, its last few attempts that did not finish it, oldest first. Absent if there are none.
+    /// For a task that was retried or interrupted, the last few of its shard's `attempts`. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier_attempts: Vec<EarlierAttempt>,
+    pub attempts: Vec<Attempt>,
 }
 
 /// The number of candidates that remain after applying one more filter.

@@ -19,6 +19,7 @@
 pub mod activity;
 pub mod agent;
 pub mod arguments;
+pub mod attempt;
 pub mod blob;
 pub mod change;
 pub mod cluster;
@@ -55,7 +56,6 @@ pub mod submit;
 pub mod sweep;
 pub mod table;
 pub mod task;
-pub mod task_attempt;
 pub mod task_log;
 pub mod text;
 pub mod tree;

@@ -29,7 +29,6 @@ enum_schemas! {
     JobState in forge_contract::states: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
     Reason in forge_contract::states: "Why a job, shard or agent is in its current state.";
     Phase in forge_event: "What a running task is doing. It is `assigned` for its first few seconds.";
-    RequeueReason in forge_event: "Why an attempt ended without finishing its task.";
     Role in forge_event: "The purpose of an attempt.";
     Scope in forge_event: "A permission of an API key.";
     TrustLevel in forge_event: "How far the hub trusts an agent's results. New agents start on probation.";

@@ -206,14 +206,6 @@ impl Table<Task> {
         table.add(status("phase", (summary.counts.running > 0).then_some("PHASE")), |task| {
             Cell::of(task.phase.map(|phase| phase.name()))
         });
-        table.add(status("earlier_attempts", Some("EARLIER")).wide(), |task| {
-            Cell::of(
-                task.earlier_attempts
-                    .iter()
-                    .map(|earlier| earlier.reason.to_string())
-                    .reduce(|all, next| all + ";" + &next),
-            )
-        });
         table.with_distinct_names()
     }
 }

@@ -1,9 +1,9 @@
 //! The tasks of a `command` or `python` job.
 
+use crate::attempt::Phase;
 use crate::job::TaskProgress;
 use crate::readable::{binary_bytes, grouped, span};
 use crate::remedy::Suggestion;
-use crate::task_attempt::{EarlierAttempt, Phase};
 use crate::text;
 use crate::tree::FileEntry;
 use forge_adapters::command::{
@@ -124,12 +124,8 @@ pub struct Task {
     /// The host name that it reports. Absent once the hub has forgotten the agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The number of that attempt, from 1.
+    /// The number of that attempt, from 1. `/v1/shards/{job}.{task}` lists all of the task's attempts.
     pub attempt: Option<u16>,
-    /// The attempts that did not finish the task, oldest first: the last 3 in a list of tasks, and otherwise the last
-    /// 100.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier_attempts: Vec<EarlierAttempt>,
     pub finished_at: Option<String>,
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
@@ -144,6 +140,12 @@ pub struct Task {
 }
 
 impl Task {
+    /// Returns whether the task's history has more to tell than the task itself, and so is worth reading from the log.
+    pub fn has_history(&self) -> bool {
+        let is_described = self.state == TaskState::Running || self.duration_ms.is_some();
+        self.attempt.is_some_and(|attempt| attempt > 1 || !is_described)
+    }
+
     /// Returns the phase of a task that is fetching or delivering, and otherwise its state.
     pub fn status(&self) -> &'static str {
         self.phase.filter(|phase| *phase != Phase::Assigned).map_or(self.state.name(), Phase::name)

@@ -21,7 +21,8 @@ pub fn status(name: &str) -> Markup {
         "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {
             "error"
         }
-        "cancelled" | "closed" | "revoked" | "offline" => "inactive",
+        "task-failed" | "out-of-memory" | "crashed" | "disk-full" | "preempted-too-often" => "error",
+        "cancelled" | "closed" | "raced" | "revoked" | "offline" => "inactive",
         _ => "",
     };
     html! { span class={ "status " (class) } { (label(name)) } }

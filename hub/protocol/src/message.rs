@@ -209,6 +209,8 @@ pub struct Assign {
 /// What differs between the attempts at a task.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTerms {
+    /// The attempt's number as users see it. Unlike the lease's, it skips the leases that were taken back unstarted.
+    pub attempt: forge_event::AttemptNumber,
     /// The number of consecutive tasks that the lease covers. The agent may run just the first few.
     pub batch_size: u32,
     /// What is left of the time limit.

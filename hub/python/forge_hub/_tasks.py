@@ -49,8 +49,8 @@ class Task:
         Why it failed, as a code such as ``timeout`` and as a sentence.
     phase : str or None
         ``assigned``, ``fetching``, ``running`` or ``delivering`` while it has an agent.
-    earlier_attempts : list of dict
-        Its last three attempts that did not finish it, each with its ``attempt``, ``agent``, ``reason`` and ``detail``.
+    attempt : int or None
+        The number of its current or last attempt, from 1.
     """
 
     task: int
@@ -66,7 +66,7 @@ class Task:
     peak_memory_bytes: int | None = field(repr=False)
     agent: str | None = field(repr=False)
     phase: str | None = field(repr=False)
-    earlier_attempts: list[dict[str, Any]] = field(repr=False)
+    attempt: int | None = field(repr=False)
     _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
     _job: TaskJob[Any] = field(repr=False, compare=False)
 
@@ -82,6 +82,10 @@ class Task:
     def outputs(self) -> list[str]:
         """The paths of its output files, for `read`."""
         return list(self.digests)
+
+    def attempts(self) -> list[dict[str, Any]]:
+        """Fetch the task's attempts, oldest first, each with its number ``n``, ``agent``, ``outcome`` and ``detail``."""
+        return list(self._job._transport.json("GET", f"/v1/shards/{self._job.id}.{self.task}")["attempts"])
 
     def log(self, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
         """Return what the task has printed so far, by default in its latest attempt."""
@@ -163,11 +167,11 @@ class TaskJob(Job[T]):
                     raise
 
     def _task(self, row: Mapping[str, Any]) -> Task:
-        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", *_COLUMNS)}
+        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "attempt", *_COLUMNS)}
         values: dict[str, Any] = plain | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
         }
-        return Task(**values, earlier_attempts=row.get("earlier_attempts", []), _job=self)
+        return Task(**values, _job=self)
 
     def _retry_request(self) -> dict[str, Any]:
         return {"failed_only": True}

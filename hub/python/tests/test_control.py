@@ -18,16 +18,15 @@ def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
         return int(os.environ["FORGE_TASK"]), int(os.environ["FORGE_ATTEMPT"])
 
     job = hub.map_async(attempt, range(1000), batch_size=25, retries=1, logs=False)
-    values, tasks, retried = job.result(), job.tasks(), []
+    values = job.result()
+    tasks = job.tasks()
     assert [task.params["item"] for task in tasks] == [str(n) for n in range(1000)]
-    for n, task in enumerate(tasks):
-        # An agent that stalls hands back the calls in its queue. Those attempts have a number, but never run.
-        skipped = [earlier["attempt"] for earlier in task.earlier_attempts if earlier["reason"] == "handed-back"]
-        if has_failed := n % 50 == 7 and 1 not in skipped:
-            retried.append(task)
-        assert values[n] == (n, 1 + has_failed + len(skipped)), task.earlier_attempts
-    assert retried[-1].earlier_attempts[0]["detail"] == "raised OSError: flaky"
-    assert "OSError: flaky" in retried[-1].log("stderr", attempt=1)
+    assert list(values) == [(n, 1 + (n % 50 == 7)) for n in range(1000)]
+    assert [task.attempt for task in tasks] == [number for _, number in values]
+    history = [(attempt["n"], attempt["outcome"], attempt["detail"]) for attempt in tasks[957].attempts()]
+    assert history == [(1, "task-failed", "raised OSError: flaky"), (2, "accepted", None)]
+    assert [attempt["outcome"] for attempt in tasks[956].attempts()] == ["accepted"]
+    assert "OSError: flaky" in tasks[957].log("stderr", attempt=1)
 
 
 def test_calls_behind_a_slow_one_do_not_wait_for_it(hub: Client) -> None:

@@ -34,6 +34,6 @@ pub fn explanation(source: source::Explanation) -> Explanation {
         cost: source.cost.map(cost),
         last_failure: None,
         reuse: Vec::new(),
-        earlier_attempts: Vec::new(),
+        attempts: Vec::new(),
     }
 }

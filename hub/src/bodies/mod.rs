@@ -1,6 +1,7 @@
 //! Builds the response bodies of `forge-api` from the state. Nothing here performs I/O.
 
 mod agent;
+mod attempts;
 mod cluster;
 mod diff;
 mod explanation;
@@ -10,10 +11,11 @@ mod shard;
 mod task;
 
 pub use agent::{agent, enrolment, provider};
+pub use attempts::AttemptHistory;
 pub use cluster::{payout, retention, verification_settings};
 pub use diff::{Subject, log_position};
 pub use explanation::explanation;
 pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, with_details};
 pub use project::{blob, key, project, project_retention, quota};
 pub use shard::shard;
-pub use task::{earlier_attempt, task, task_failure, task_remedies, tasks_of};
+pub use task::{task, task_failure, task_remedies, tasks_of};

@@ -1,7 +1,9 @@
 //! Shards.
 
+use super::AttemptHistory;
+use forge_api::attempt::AttemptOutcome;
 use forge_api::running::RunningShards;
-use forge_api::shard::{Attempt, AttemptOutcome, Shard, ShardState};
+use forge_api::shard::{Shard, ShardState};
 use forge_event::ShardId;
 use forge_projections::World;
 use forge_projections::jobs::{Job, JobState};
@@ -14,9 +16,10 @@ pub fn shard(
     job: &Job,
     world: &World,
     running: &RunningShards,
-    (mut attempts, attempts_complete): (Vec<Attempt>, bool),
+    history: &AttemptHistory,
     sees_spot_checks: bool,
 ) -> Option<Shard> {
+    let mut attempts = history.of(id.shard);
     attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
     let in_stage = |s: &forge_projections::jobs::Stage| s.shards.first <= id.shard && id.shard <= s.shards.last;
     let stage = job.stages.iter().position(in_stage)?;
@@ -45,10 +48,11 @@ pub fn shard(
         () if retry.is_some_and(|r| r.ready_at > world.at) => ShardState::Backoff,
         () => ShardState::Queued,
     };
-    let agent = accepted.or(live).map(|a| a.agent.clone());
+    let last = own().next().filter(|_| done);
+    let agent = accepted.or(live).or(last).map(|a| a.agent.clone());
     let named = agent.as_ref().filter(|_| sees_spot_checks || job.has_tasks() || job.ended.is_some());
     let host = named.and_then(|id| Some(world.agents.get(id.parse().ok()?)?.capabilities.host.clone()));
-    let failed_attempts = attempts.iter().filter(|a| a.outcome.is_some_and(AttemptOutcome::is_failure)).count() as u16;
+    let failed_attempts = attempts.iter().filter(|a| a.failed).count() as u16;
     Some(Shard {
         id: id.to_string(),
         stage: stage as u16,
@@ -57,7 +61,7 @@ pub fn shard(
         agent,
         host: host.filter(|host| !host.is_empty()),
         attempts,
-        attempts_complete,
+        attempts_complete: history.is_complete,
         failed_attempts,
     })
 }

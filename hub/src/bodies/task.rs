@@ -3,12 +3,11 @@
 use forge_adapters::command::{self, Log, TaskList, TaskResult, TaskValue, Tasks};
 use forge_adapters::python;
 use forge_api::remedy::{self, Suggestion};
-use forge_api::task::{Cause, Task, TaskFailure, one_line};
-use forge_api::task_attempt::EarlierAttempt;
-use forge_event::{Abandonment, RequeueReason};
+use forge_api::task::{Cause, Task, TaskFailure};
+use forge_event::Abandonment;
 use forge_projections::explain::message;
 use forge_projections::jobs::Job;
-use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
+use forge_projections::{RowOutcome, TaskRow};
 use serde_json::Value;
 
 /// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
@@ -79,33 +78,4 @@ pub fn tasks_of(job: &Job) -> Option<TaskList> {
         _ => return None,
     };
     Some(TaskList::new(plans, job.submitted.is_open))
-}
-
-pub fn earlier_attempt(ended: EndedAttempt) -> EarlierAttempt {
-    use RequeueReason::*;
-    let result = ended.result.as_deref().and_then(TaskResult::decode);
-    let detail = match ended.reason {
-        _ if let Some(reported) = &ended.reported => one_line(&reported.text),
-        TaskFailed | OutOfMemory if let Some(failure) = ended.result.as_deref().and_then(TaskFailure::of_result) => {
-            failure.detail
-        }
-        Preempted => "stopped because its agent was shutting down".into(),
-        Checkpointed => "saved a checkpoint".into(),
-        Moved => "moved to an agent that could start it sooner".into(),
-        Unfunded => "stopped for lack of credits".into(),
-        Revoked => "its agent left".into(),
-        Disallowed => "its agent was no longer allowed to run it".into(),
-        Expired => "its lease expired".into(),
-        Crashed => "its agent crashed".into(),
-        other => other.name().replace('-', " "),
-    };
-    EarlierAttempt {
-        attempt: ended.lease.attempt,
-        agent: ended.agent.to_string(),
-        ended_at: ended.ended_at.to_string(),
-        reason: ended.reason,
-        detail,
-        duration_ms: result.as_ref().map(|result| result.duration_ms),
-        has_logs: result.is_some_and(|result| result.stdout.or(result.stderr).is_some()),
-    }
 }

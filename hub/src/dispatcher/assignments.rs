@@ -60,6 +60,7 @@ impl JobCache {
                 .as_ref()
                 .filter(|needed| !(needed.secrets.is_empty() && needed.volumes.is_empty()));
             Some(TaskTerms {
+                attempt: work.attempt_number(task, lease.attempt),
                 submitter: stage.submitter,
                 project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,

@@ -176,21 +176,6 @@ pub fn conditional(request: &HeaderMap, etag: &str, response: impl FnOnce() -> R
     response
 }
 
-/// Responds with `bytes`, or with the part selected by the request's `Range` header.
-pub fn with_range(request: &HeaderMap, content_type: &'static str, bytes: Vec<u8>) -> Response {
-    let length = bytes.len() as u64;
-    match requested_range(request).map(|text| parse_range(text, length)) {
-        None => with_type(StatusCode::OK, content_type, bytes),
-        Some(None) => range_not_satisfiable(length),
-        Some(Some((first, last))) => {
-            let part = bytes[first as usize..=last as usize].to_vec();
-            let mut response = with_type(StatusCode::PARTIAL_CONTENT, content_type, part);
-            set_header(response.headers_mut(), header::CONTENT_RANGE, &format!("bytes {first}-{last}/{length}"));
-            response
-        }
-    }
-}
-
 /// Returns the `Range` header unless its unit is not bytes, in which case RFC 9110 says to ignore it.
 pub fn requested_range(request: &HeaderMap) -> Option<&str> {
     let range = request.get(header::RANGE).and_then(|value| value.to_str().ok());

@@ -1,7 +1,6 @@
 //! The error output of a failed attempt is visible only to the job's project.
 
 use forge_tests::*;
-use reqwest::Method;
 use serde_json::json;
 use std::path::Path;
 
@@ -35,15 +34,7 @@ async fn tool_output_appears_in_the_error_the_explanation_and_the_attempt_log() 
     }
     let shard = client.get(&format!("/v1/shards/{}.0", job.id)).await.is(200).json();
     assert_eq!(shard["attempts"][0]["log"], log);
-    let path = format!("/v1/shards/{}.0/attempts/1/log", job.id);
-    let response = client.get(&path).await.is(200);
-    assert_eq!(
-        (response.header("content-type"), &response.bytes[..]),
-        (Some("text/plain; charset=utf-8"), log.as_bytes())
-    );
-    let part = client.send(Method::GET, &path, &[("range", "bytes=5-10")], None).await.is(206);
-    assert_eq!(&part.bytes[..], b"n.mp4:");
-    assert_eq!(client.get(&path.replace("/1/", "/2/")).await.is(404).problem(), "not-found");
+    let path = format!("/v1/shards/{}.0", job.id);
     let other = cluster.project("other").await;
     let outsider = client.with_key(&cluster.key(&other, &["jobs:read"]).await);
     assert_eq!(outsider.get(&path).await.is(404).problem(), "not-found");

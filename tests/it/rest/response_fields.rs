@@ -88,12 +88,11 @@ async fn verified_shard_retains_its_attempts() {
         assert_eq!((last["queued"].is_string(), seconds["queue"].is_number()), (was_queued, was_queued), "{last}");
     }
     // The dead agent's shards were reassigned. Both attempts are listed in order.
-    let lease_lost = |s: &&Value| s["attempts"][0]["outcome"] == "revoked";
+    // The speculative attempt may finish before the dead agent is marked lost.
+    let lease_lost = |s: &&Value| matches!(s["attempts"][0]["outcome"].as_str(), Some("revoked" | "raced"));
     let retried = shards.iter().find(lease_lost).expect("a lease was lost");
     let of = |n: usize, field: &str| retried["attempts"][n][field].as_str().map(str::to_owned);
-    assert_eq!((of(0, "agent"), of(0, "outcome")), (Some(lost), Some("revoked".into())));
-    // The speculative attempt may finish before the dead agent is marked lost.
-    assert!(matches!(of(0, "reason").as_deref(), Some("lost" | "raced")), "{retried}");
+    assert_eq!(of(0, "agent"), Some(lost));
     assert_eq!((of(1, "agent"), of(1, "outcome")), (Some(replacement), Some("accepted".into())));
     let one = client.get(&format!("/v1/shards/{}", retried["id"].as_str().expect("an ID"))).await.is(200).json();
     assert_eq!(&one, retried, "a shard must look the same on its own as in the list");

@@ -36,6 +36,9 @@ const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from
 const REVOKED_GRACE_MAX: Duration = Duration::from_secs(10);
 const SIGTERM: u8 = 15;
 
+/// The names and values of the variables that identify an attempt to its program.
+pub type Identity = [(&'static str, String); 2];
+
 /// A running shard. A [`Host`] provides it as its [extension](Host::extension).
 #[derive(Debug)]
 pub struct Attempt {
@@ -142,6 +145,12 @@ impl Attempt {
     /// Returns `None` unless the shard is a task.
     pub fn terms(&self) -> Option<&TaskTerms> {
         self.terms.as_ref()
+    }
+
+    /// Returns the environment variables that tell a task its job and the number of this attempt.
+    pub fn identity(&self) -> Identity {
+        let number = self.terms().map_or(self.lease.attempt, |terms| terms.attempt);
+        [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", number.to_string())]
     }
 
     fn course(&self) -> MutexGuard<'_, Course> {

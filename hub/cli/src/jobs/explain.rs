@@ -21,9 +21,10 @@ const COLUMNS: &[Column<Explanation>] = &[
         let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);
         join(failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),
-    column("earlier", |explanation| {
-        join(&explanation.earlier_attempts, "\n", |earlier| {
-            format!("attempt {} on {}: {}", earlier.attempt, earlier.agent, earlier.detail)
+    column("attempts", |explanation| {
+        join(&explanation.attempts, "\n", |attempt| {
+            let outcome = attempt.detail.as_deref().unwrap_or(attempt.status());
+            format!("attempt {} on {}: {outcome}", attempt.n, attempt.agent)
         })
     }),
     // The agents for a job, or the jobs for an agent, that remain after each filter.

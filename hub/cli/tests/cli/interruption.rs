@@ -89,10 +89,8 @@ fn task_that_exits_with_0_when_its_agent_is_stopped_runs_again() {
     );
     await_log(&home, &job, "started");
     assert_eq!(agent.stop_with("-TERM"), Some(0));
-    assert_eq!(
-        [column(&home, "/state"), column(&home, "/earlier_attempts/0/reason")],
-        [json!(["queued"]), json!(["preempted"])]
-    );
+    assert_eq!(column(&home, "/state"), json!(["queued"]));
+    assert_eq!(home.json(&["explain", &format!("{job}.0")])["attempts"][0]["outcome"], "preempted");
     let _agent = start_agent(&[]);
     forge(&home, "job wait last", "").with(0);
     assert_eq!(
@@ -191,8 +189,8 @@ fn task_that_runs_out_of_credits_resumes_from_its_checkpoint() {
     let (home, _dev) = start(&[]);
     let script = "cat state && exit; trap 'echo resumed > state; echo saved; exit 85' TERM; sleep 60 & wait";
     let id = submit(&home, "--checkpoint state --allow-wait --max-credits 0.05", script);
-    home.wait_for(&["job", "result", &id], "the stopped attempt's logs", |tasks| {
-        tasks["data"][0]["earlier_attempts"][0]["has_logs"] == true
+    home.wait_for(&["job", "shards", &id], "the stopped attempt's logs", |tasks| {
+        tasks["data"][0]["attempts"][0]["has_logs"] == true
     });
     home.json(&["job", "set", &id, "--max-credits", "10"]);
     await_log(&home, &id, "resumed");

@@ -39,7 +39,7 @@ const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_fai
 /// These are listed too, except for a command, which holds and releases credits all the time.
 const ESCROW_EVENT_TYPES: &str = "credit.held,credit.released";
 /// Time limit for each optional section that scans the job's history.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;

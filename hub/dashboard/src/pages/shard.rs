@@ -1,16 +1,19 @@
 //! The shard page: every attempt, with the output of failed ones.
 
 use super::explanation;
-use crate::components::{MISSING, id_link, link, name_of, page_header, status, table};
+use crate::components::{MISSING, id_link, link, name_of, page_header, sentence, status, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
+use forge_api::attempt::Attempt;
 use forge_api::job::Job;
 use forge_api::readable::span;
-use forge_api::shard::{Attempt, Shard, ShardState};
+use forge_api::shard::{Shard, ShardState};
 use maud::{Markup, html};
 
+/// Maximum number of attempts in a table.
+const ATTEMPTS_MAX: usize = 100;
 const COLUMNS: [(&str, &str); 6] = [
     ("Attempt", ""),
     ("Agent", ""),
@@ -45,7 +48,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
             @if shard.attempts.is_empty() {
                 p class="muted" { "This shard has not been assigned to an agent." }
             } @else {
-                (table(&COLUMNS, shard.attempts.iter().map(|attempt| row(&session, attempt))))
+                (attempts(&session, &shard))
             }
             @for attempt in &shard.attempts {
                 @if let Some(log) = &attempt.log { h3 { "Output of attempt " (attempt.n) } pre tabindex="0" { (log) } }
@@ -58,22 +61,34 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
-fn row(session: &Session, attempt: &Attempt) -> Markup {
+/// Renders the table of a shard's or task's attempts.
+pub fn attempts(session: &Session, shard: &Shard) -> Markup {
+    let latest = &shard.attempts[shard.attempts.len().saturating_sub(ATTEMPTS_MAX)..];
+    html! {
+        @if latest.len() < shard.attempts.len() || !shard.attempts_complete {
+            p class="muted" { "The oldest attempts may be missing." }
+        }
+        (table(&COLUMNS, latest.iter().map(|attempt| row(session, shard, attempt))))
+    }
+}
+
+fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
+    let (job, task) = shard.id.split_once('.').unwrap_or_default();
+    let log = |name: &str| link(&format!("/jobs/{job}/tasks/{task}/logs/{name}?attempt={}", attempt.n), name);
     html! {
         tr {
             th scope="row" { (attempt.n) @if attempt.is_spot_check() { small { "spot check" } } }
             td { (id_link(session, &attempt.agent)) }
-            td { (status(outcome(attempt))) @if let Some(reason) = &attempt.reason { small { (reason) } } }
+            td {
+                (status(attempt.status()))
+                @if let Some(detail) = &attempt.detail { small { (sentence(detail)) } }
+                @if attempt.has_logs { small { (log("stdout")) " " (log("stderr")) } }
+            }
             td { (session.clock.seconds(&attempt.started)) }
             td class="num hide-sm" { (format_seconds(attempt.seconds.queue)) }
             td class="num" { (format_seconds(attempt.seconds.run)) }
         }
     }
-}
-
-/// Returns the name of the attempt's outcome, or `running` if it has none yet.
-pub fn outcome(attempt: &Attempt) -> &'static str {
-    attempt.outcome.map_or("running", |outcome| outcome.name())
 }
 
 pub fn format_seconds(seconds: Option<f64>) -> String {

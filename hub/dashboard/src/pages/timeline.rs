@@ -1,14 +1,15 @@
 //! The timeline of a job: which agent ran which attempts, and when.
 
-use super::shard::{format_seconds, outcome};
+use super::shard::format_seconds;
 use crate::charts::{Stretch, lane};
 use crate::components::{Properties, id_link, label, unit_of};
 use crate::session::Session;
+use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
-use forge_api::shard::{Attempt, AttemptOutcome, Shard};
+use forge_api::shard::Shard;
 use forge_api::{Problem, page, text};
-use forge_event::{FailureCode, Timestamp};
+use forge_event::Timestamp;
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -43,11 +44,11 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let hosts =
         BTreeMap::from_iter(shards.iter().filter_map(|shard| shard.agent.as_deref().zip(shard.host.as_deref())));
     let mut agents: Vec<_> = by_agent.into_iter().collect();
-    agents.sort_by_key(|(_, attempts)| Reverse((lost_count(attempts) > 0, attempts.len())));
+    agents.sort_by_key(|(_, attempts)| Reverse((failed_count(attempts) > 0, attempts.len())));
     let stats = Properties::new()
         .add(format!("{} latency (p50)", label(unit_of(job))), format_seconds(median_seconds(&attempts)))
         .add("Agents", agents.len())
-        .add("Lost attempts", lost_count(&attempts));
+        .add("Failed attempts", failed_count(&attempts));
     let time = |ms: u64| session.clock.seconds(&Timestamp(ms).to_string());
     Some(html! {
         section #timeline {
@@ -56,7 +57,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
             p class="muted legend" {
                 span class="key f" { "Work" } " "
                 @if job.tasks.is_none() { span class="key f-spot-check" { "Spot check" } " " }
-                span class="key f-bad" { "Lost" }
+                span class="key f-bad" { "Failed" }
                 @if (shards.len() as u64) < job.progress.planned {
                     " Showing the latest " (counted(shards.len() as u64, unit_of(job))) "."
                 }
@@ -72,7 +73,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
                             }
                             th scope="col" class="num" { "Attempts" }
                             th scope="col" class="num hide-sm" { "p50" }
-                            th scope="col" class="num hide-sm" { "Lost" }
+                            th scope="col" class="num hide-sm" { "Failed" }
                         }
                     }
                     tbody {
@@ -83,7 +84,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
                                 td class="wide" { (lane(&segments)) }
                                 td class="num" { (grouped(attempts.len() as u64)) }
                                 td class="num hide-sm" { (format_seconds(median_seconds(attempts))) }
-                                td class="num hide-sm" { (lost_count(attempts)) }
+                                td class="num hide-sm" { (failed_count(attempts)) }
                             }
                         }
                     }
@@ -96,32 +97,22 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
 fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
     let position = |ms: u64| ms.saturating_sub(period_ms.start) as f64 / (period_ms.end - period_ms.start) as f64;
     let class = match attempt.outcome {
-        _ if is_lost(attempt) => "f-bad",
+        _ if attempt.failed => "f-bad",
         _ if attempt.is_spot_check() => "f-spot-check",
         None => "f active",
         Some(_) => "f",
     };
     let start = epoch_ms(&attempt.started);
     let end = attempt.finished.as_deref().map_or(period_ms.end, epoch_ms);
-    Stretch { name: format!("{}, {}", attempt.id, outcome(attempt)), class, start: position(start), end: position(end) }
+    Stretch { name: format!("{}, {}", attempt.id, attempt.status()), class, start: position(start), end: position(end) }
 }
 
 fn epoch_ms(time: &str) -> u64 {
     text::time(time).map_or(0, |time| time.0)
 }
 
-/// Returns whether the shard had to run again. A lease that was revoked because another attempt won does not count, nor
-/// does one that was handed back before it started.
-fn is_lost(attempt: &Attempt) -> bool {
-    match attempt.outcome {
-        None | Some(AttemptOutcome::Accepted) => false,
-        Some(AttemptOutcome::Revoked) => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "proven_wrong")),
-        Some(_) => attempt.reason.as_deref() != Some(FailureCode::NotStartedInTime.name()),
-    }
-}
-
-fn lost_count(attempts: &[&Attempt]) -> usize {
-    attempts.iter().filter(|attempt| is_lost(attempt)).count()
+fn failed_count(attempts: &[&Attempt]) -> usize {
+    attempts.iter().filter(|attempt| attempt.failed).count()
 }
 
 /// Returns the median run time of the accepted attempts.
@@ -130,21 +121,4 @@ fn median_seconds(attempts: &[&Attempt]) -> Option<f64> {
     let mut times: Vec<f64> = accepted.filter_map(|attempt| attempt.seconds.run).collect();
     times.sort_by(f64::total_cmp);
     times.get(times.len() / 2).copied()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn attempt_that_loses_a_race_is_not_lost() {
-        let finished = |outcome: &str, reason: Option<&str>| -> Attempt {
-            let attempt = json!({"id": "j1.0.1", "n": 1, "role": "work", "agent": "a7", "started": "",
-                "outcome": outcome, "reason": reason, "seconds": {}, "assigned_index": 5});
-            serde_json::from_value(attempt).expect("valid attempt")
-        };
-        assert!(is_lost(&finished("revoked", Some("lost"))) && is_lost(&finished("expired", None)));
-        assert!(!is_lost(&finished("revoked", Some("raced"))) && !is_lost(&finished("accepted", None)));
-    }
 }

@@ -121,6 +121,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
             write_query: "op=keep&sig=01".into(),
         }),
         task: Some(forge_protocol::TaskTerms {
+            attempt: 1,
             submitter: Some(forge_event::KeyId(5)),
             project_name: "ocean".into(),
             batch_size: 4,

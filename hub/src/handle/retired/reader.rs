@@ -123,16 +123,17 @@ impl Reader {
         Ok(rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row)))
     }
 
-    /// Returns the attempts up to number `last` that did not finish a task, latest first.
-    pub fn attempts(
+    /// Returns the latest of a task's ended attempts that `is_wanted`. The attempt that finished it has a row instead.
+    pub fn last_attempt(
         &self,
         job: JobId,
         task: ShardIndex,
-        last: AttemptNumber,
-    ) -> io::Result<impl Iterator<Item = io::Result<EndedAttempt>> + use<>> {
+        is_wanted: impl Fn(&EndedAttempt) -> bool,
+    ) -> io::Result<Option<EndedAttempt>> {
         let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
-        let entries = table.range((job.0, task, 0)..=(job.0, task, last)).map_err(failure)?;
-        Ok(entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value())).inspect(self.alarm.watcher()))
+        let entries = table.range((job.0, task, 0)..=(job.0, task, AttemptNumber::MAX)).map_err(failure)?;
+        let attempts = entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value()));
+        attempts.inspect(self.alarm.watcher()).find(|attempt| attempt.as_ref().map_or(true, &is_wanted)).transpose()
     }
 
     /// Returns the classes that have jobs, of one project or of all.

@@ -1,5 +1,6 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
+use super::attempts;
 use super::stream::{self, EventFilter};
 use super::tasks::table::TaskTable;
 use crate::bodies;
@@ -18,7 +19,7 @@ use forge_projections::explain::Explainer;
 
 /// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
-/// Number of a task's earlier attempts that are listed.
+/// Number of a task's latest attempts that are listed.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Explains a job's current state and what it is waiting for.
@@ -67,10 +68,14 @@ async fn explained(
         }
         Ok((EventIndex(world.head.events), failed, explanation))
     })?;
-    if let Some(task) = shard
+    if let Some(number) = shard
         && let Ok(table) = TaskTable::of(request, &view, &job.to_string())
     {
-        let task = table.query(request, move |rows| rows.task(&rows.entry(task)?, 0, ATTEMPTS_MAX)).await?;
+        let task = table.query(request, move |rows| rows.task(&rows.entry(number)?, 0)).await?;
+        if task.has_history() {
+            let mut all = attempts::read(request, &view, job, Run { first: number, last: number }).await?.of(number);
+            explanation.attempts = all.split_off(all.len().saturating_sub(ATTEMPTS_MAX));
+        }
         // The state does not remember how a task has ended.
         if task.finished_at.is_some() {
             explanation.state = task.state.to_string();
@@ -81,7 +86,6 @@ async fn explained(
             };
             explanation.suggestions = task.suggestions;
         }
-        explanation.earlier_attempts = task.earlier_attempts;
     } else if failed {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;
     }

@@ -102,7 +102,6 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(task_log::show))
         .routes(routes!(shards::list))
         .routes(routes!(shards::show))
-        .routes(routes!(shards::log))
         .routes(routes!(explain::job))
         .routes(routes!(explain::shard))
         .routes(routes!(explain::agent))

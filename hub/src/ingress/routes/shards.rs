@@ -1,13 +1,12 @@
 //! A job's shards and their attempts.
 
-use super::attempts::Attempts;
+use super::attempts;
 use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult};
-use crate::ingress::view::View;
+use crate::ingress::response::{self, ApiResult};
 use axum::extract::Path;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::page::{Page, PageParams};
 use forge_api::shard::{Shard, ShardState};
@@ -26,8 +25,8 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
     let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
     let view = request.view().await?.fixed().with_job(&id)?;
-    let (job, count, ended, upto) = view
-        .find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, job.ended, EventIndex(w.head.events))))?;
+    let (job, count, upto) =
+        view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, EventIndex(w.head.events))))?;
     // Without a filter, one extra shard is enough to tell whether there is a next page.
     let window_length = if states.is_some() || begun { SCAN_MAX } else { paging.limit as u64 + 1 };
     // Page keys are one-based shard numbers, so that "after 0" selects the first page.
@@ -38,14 +37,13 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     }
     let number = |key: u64| u32::try_from(key - 1).expect("a job has fewer than 2^32 shards");
     let window = Run { first: number(first), last: number(last) };
-    let attempts = Attempts::read(&request.rest, job, window, ended, upto).await?;
+    let history = attempts::read(&request, &view, job, window).await?;
     let page = view.read(|world| {
         let (_, known) = request.job(world, &id)?;
         let running = view.running_shards(job, world);
         let shards = paging.in_order(first..=last).filter_map(|key| {
-            let of = (attempts.of(number(key)), attempts.complete);
             let shard = ShardId { job, shard: number(key) };
-            let shard = bodies::shard(shard, known, world, &running, of, request.may_see_agents())?;
+            let shard = bodies::shard(shard, known, world, &running, &history, request.may_see_agents())?;
             let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.name()));
             (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
         });
@@ -59,53 +57,22 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), upto)))
 }
 
-/// Returns a shard with all its attempts.
+/// Returns a shard or task with all its attempts.
 #[utoipa::path(get, path = "/v1/shards/{id}", operation_id = "getShard", tag = "jobs", params(("id" = String, Path)),
     responses((status = 200, body = Shard)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
     let view = request.view().await?.fixed().with_job(&shard.job.to_string())?;
-    let (attempts, upto) = attempts_at(&request, &view, shard).await?;
+    view.find(|world| match request.job(world, &shard.job.to_string()) {
+        Ok((_, known)) if u64::from(shard.shard) < known.shard_count => Ok(()),
+        _ => Err(missing()),
+    })?;
+    let history = attempts::read(&request, &view, shard.job, Run { first: shard.shard, last: shard.shard }).await?;
     let shown = view.read(|world| {
         let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
-        let attempts = (attempts.of(shard.shard), attempts.complete);
         let running = view.running_shards(shard.job, world);
-        bodies::shard(shard, known, world, &running, attempts, request.may_see_agents()).ok_or_else(missing)
+        bodies::shard(shard, known, world, &running, &history, request.may_see_agents()).ok_or_else(missing)
     })?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), upto)))
-}
-
-/// Returns a shard's attempts and the log index up to which they were read.
-async fn attempts_at(request: &ApiRequest, view: &View, shard: ShardId) -> Result<(Attempts, EventIndex), ApiError> {
-    let missing = || Problem::not_found(format!("shard {shard}"));
-    let (ended, upto) = view.find(|w| {
-        let (_, known) = request.job(w, &shard.job.to_string()).map_err(|_| missing())?;
-        let planned = u64::from(shard.shard) < known.shard_count;
-        if planned { Ok((known.ended, EventIndex(w.head.events))) } else { Err(missing()) }
-    })?;
-    let window = Run { first: shard.shard, last: shard.shard };
-    Ok((Attempts::read(&request.rest, shard.job, window, ended, upto).await?, upto))
-}
-
-/// Returns an attempt's error output, which is empty unless the attempt failed.
-#[utoipa::path(get, path = "/v1/shards/{id}/attempts/{n}/log", operation_id = "getAttemptLog", tag = "jobs",
-    params(("id" = String, Path), ("n" = u16, Path, description = "Attempt number, starting at 1")),
-    responses((status = 200, description = "Up to 4 KiB of text", body = String, content_type = "text/plain"),
-        (status = 206, description = "The requested range", body = String, content_type = "text/plain"),
-        (status = 416, description = "The range is outside the output")),
-    security(("key" = ["jobs:read"])))]
-pub async fn log(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
-    let missing = || Problem::not_found(format!("attempt {n} of shard {id}"));
-    let shard: ShardId = id.parse().map_err(|_| missing())?;
-    let view = request.view().await?.fixed().with_job(&shard.job.to_string())?;
-    let (attempts, upto) = attempts_at(&request, &view, shard).await?;
-    let mut attempts = attempts.of(shard.shard);
-    let is_open = view.read(|w| w.jobs.get(shard.job).is_some_and(|job| job.ended.is_none()));
-    attempts.retain(|attempt| !attempt.is_spot_check() || !is_open || request.may_see_agents());
-    let attempt = attempts.into_iter().find(|attempt| attempt.n.to_string() == n);
-    let log = attempt.ok_or_else(missing)?.log.unwrap_or_default();
-    let mut response = response::with_range(&request.headers, "text/plain; charset=utf-8", log.into_bytes());
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    Ok(view.mark(response::with_log_index(response, upto)))
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), view.index())))
 }

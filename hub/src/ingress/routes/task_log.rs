@@ -28,13 +28,23 @@ struct Cursor {
     restarted: bool,
 }
 
+/// An attempt that is running.
+#[derive(Clone, Copy)]
+struct Running {
+    lease: LeaseId,
+    /// The number that users see.
+    number: AttemptNumber,
+    agent: AgentId,
+    /// The node that the agent is connected to.
+    node: Option<NodeId>,
+}
+
 /// What the state knows about a task.
 struct Found {
     project: ProjectId,
     job: JobId,
     task: ShardIndex,
-    /// The running attempt, its agent, and the node that this is connected to.
-    running: Option<(LeaseId, AgentId, Option<NodeId>)>,
+    running: Option<Running>,
     /// Whether the task will never get a row unless it has one already.
     is_closed: bool,
 }
@@ -63,9 +73,9 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     let view = request.view().await?.with_job(&id)?;
     let only = request.parse_parameter("of_attempt", str::parse)?;
     let found = view.find(|world| find(&request, world, (&id, &n), only.or(cursor.attempt)))?;
-    let chunk = match found.running.filter(|(lease, ..)| only.is_none_or(|only| only == lease.attempt)) {
-        Some((lease, agent, node)) => {
-            let cursor = cursor.of_attempt(lease.attempt);
+    let chunk = match found.running.filter(|running| only.is_none_or(|only| only == running.number)) {
+        Some(Running { lease, number, agent, node }) => {
+            let cursor = cursor.of_attempt(number);
             let stream = if cursor.stream == LogStream::Stdout { Stream::Stdout } else { Stream::Stderr };
             let wanted = LogRequest { lease, stream, offset: cursor.offset };
             let part = async { request.rest.peers.read_log(node?, agent, wanted).await }.await;
@@ -99,12 +109,11 @@ fn find(
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
     let first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(first));
-    let running = grants.min_by_key(|(_, grant)| Some(grant.attempt) != following).map(|(agent, grant)| {
-        (
-            LeaseId { job, shard: first, attempt: grant.attempt },
-            agent,
-            world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
-        )
+    let running = grants.min_by_key(|(_, grant)| Some(grant.number) != following).map(|(agent, grant)| Running {
+        lease: LeaseId { job, shard: first, attempt: grant.attempt },
+        number: grant.number,
+        agent,
+        node: world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
     });
     // A batch may end before its last task, until its agent has said where.
     let has_logs = |lease| {
@@ -115,7 +124,7 @@ fn find(
         project: known.project(),
         job,
         task,
-        running: running.filter(|(lease, ..)| has_logs(*lease)),
+        running: running.filter(|running| has_logs(running.lease)),
         is_closed: known.ended.is_some(),
     })
 }
@@ -129,16 +138,14 @@ enum Recorded {
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     let job = match reader.row(found.job, found.task)? {
-        Some(TaskRow { attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
+        Some(TaskRow { number: attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
             return Ok(Recorded::Result(attempt, result));
         }
         None if !found.is_closed && only.is_none() => return Ok(Recorded::Nothing { is_final: false }),
         row => row.map_or(found.job, |row| row.job),
     };
-    let last = reader.attempts(job, found.task, only.unwrap_or(AttemptNumber::MAX))?.next().transpose()?;
-    let result = last
-        .filter(|last| is_wanted(last.lease.attempt))
-        .and_then(|last| Some(Recorded::Result(last.lease.attempt, last.result?)));
+    let last = reader.last_attempt(job, found.task, |ended| is_wanted(ended.number))?;
+    let result = last.and_then(|last| Some(Recorded::Result(last.number, last.result?)));
     Ok(result.unwrap_or(Recorded::Nothing { is_final: true }))
 }
 

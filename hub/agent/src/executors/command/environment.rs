@@ -1,10 +1,11 @@
 //! The command line and the environment of a task, and the reason if it does not start.
 
 use super::gpus;
+use crate::attempt::Identity;
 use crate::executors::environments::Installed;
 use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable, tree};
 use forge_adapters::command::check_path;
-use forge_event::{FailureCode, LeaseId, Resources};
+use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -91,7 +92,7 @@ impl Environment {
         &self,
         argv: &[String],
         own_variables: &[(String, String)],
-        lease: LeaseId,
+        identity: Identity,
         reserved: Resources,
         visible_gpus: String,
         software: Option<&Installed>,
@@ -120,9 +121,8 @@ impl Environment {
             let paths = variables.entry(name.into()).or_default();
             *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
         }
-        let assigned = [("FORGE_JOB", lease.job.to_string()), ("FORGE_ATTEMPT", lease.attempt.to_string())];
         variables.extend((!is_host || !visible_gpus.is_empty()).then(|| (gpus::VARIABLE.to_owned(), visible_gpus)));
-        variables.extend(assigned.map(|(name, value)| (name.to_owned(), value)));
+        variables.extend(identity.map(|(name, value)| (name.to_owned(), value)));
         let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();
         let environment = variables.into_iter().collect();

@@ -207,8 +207,15 @@ impl Executor for Commands {
             .iter()
             .chain(&invocation.checkpoint)
             .try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
-        let mut process =
-            sandboxes.program(&invocation.argv, &invocation.env, lease, reserved, &gpus, &provided, &workspace);
+        let mut process = sandboxes.program(
+            &invocation.argv,
+            &invocation.env,
+            attempt_of(host)?.identity(),
+            reserved,
+            &gpus,
+            &provided,
+            &workspace,
+        );
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit);
         attempt_of(host)?.start();

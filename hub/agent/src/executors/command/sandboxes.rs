@@ -2,6 +2,7 @@
 
 use super::environment::Environment;
 use super::gpus::{self, Assigned, Gpus};
+use crate::attempt::Identity;
 use crate::executors::environments::{Environments, Installed};
 use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
@@ -9,7 +10,7 @@ use crate::runner::{
     self, Access, InputSpace, Isolation, Limits, Mount, ProcessSpec, Sandbox, SharedInputs, Workspace,
 };
 use forge_adapters::command::{Outcome, TaskOptions};
-use forge_event::{FailureCode, LeaseId, Resources};
+use forge_event::{FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -150,7 +151,7 @@ impl Sandboxes {
         &self,
         argv: &[String],
         variables: &[(String, String)],
-        lease: LeaseId,
+        identity: Identity,
         reserved: Resources,
         gpus: &Assigned,
         provided: &Provided,
@@ -161,7 +162,7 @@ impl Sandboxes {
         self.environment.program(
             argv,
             variables,
-            lease,
+            identity,
             reserved,
             visible_gpus,
             provided.software.as_deref(),

@@ -5,6 +5,7 @@
 use super::files;
 use super::process::{Process, Tag};
 use super::records::{MEMORY_BYTES_MAX, Records};
+use crate::attempt::Identity;
 use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
@@ -86,6 +87,7 @@ pub struct Batch<'a> {
     spec: &'a Spec,
     payload: &'a Payload,
     lease: LeaseId,
+    identity: Identity,
     pub capture: Capture<'a>,
     calls: Vec<Call>,
     /// Those before the current one.
@@ -117,6 +119,7 @@ impl<'a> Batch<'a> {
             spec,
             payload,
             lease,
+            identity: attempt_of(capture.host)?.identity(),
             calls: payload.calls(spec, count, capture.host.blobs())?,
             capture,
             earlier: EarlierCalls::default(),
@@ -240,7 +243,7 @@ impl<'a> Batch<'a> {
             scratch,
             collected: std::mem::take(&mut process.collected),
             folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
-            variables: [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", self.lease.attempt.to_string())],
+            variables: self.identity.clone(),
             task: self.lease.shard,
             has_fields: self.spec.batch_size == 1,
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),

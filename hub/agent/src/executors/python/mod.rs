@@ -109,8 +109,15 @@ impl Calls {
             .chain([search_path])
             .filter(|_| provided.software.is_none());
         let variables = Vec::from_iter(own.chain(spec.env.clone()).chain(secrets));
-        let program =
-            sandboxes.program(&Process::argv(&interpreter), &variables, lease, *reserved, &gpus, &provided, &workspace);
+        let program = sandboxes.program(
+            &Process::argv(&interpreter),
+            &variables,
+            attempt_of(capture.host)?.identity(),
+            *reserved,
+            &gpus,
+            &provided,
+            &workspace,
+        );
         Ok(Process::new(Worker::start(workspace, program, capture)?, gpus, interpreter))
     }
 }

@@ -89,6 +89,7 @@ impl Agent {
         };
         let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
         let terms = TaskTerms {
+            attempt: 1,
             batch_size: statements.len() as u32,
             time_left: DurationMs(60_000),
             submitter: self.submitter,

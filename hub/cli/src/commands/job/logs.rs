@@ -6,6 +6,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
 use forge_api::event::{EventData, LogEntry};
 use forge_api::job::Job;
+use forge_api::shard::Shard;
 use forge_api::task::Task;
 use forge_client::Request;
 use forge_event::{LeaseId, ShardId};
@@ -25,21 +26,22 @@ pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandRe
     let format = session.global.output;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
+        let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
+        let found = history.attempts.into_iter().find(|found| found.n == attempt);
         if known.tasks.is_some() {
+            // A task keeps its logs even if its history has been pruned, or belongs to the job that it was reused from.
             let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
-            let last = task.attempt.or(task.earlier_attempts.last().map(|last| last.attempt)).unwrap_or(0);
-            if !(1..=last).contains(&attempt) {
+            if found.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
                 return Err(Failure::not_found(format!("task {shard} of {job} has had no attempt {attempt}")));
             }
-            let earlier = task.earlier_attempts.into_iter().find(|earlier| earlier.attempt == attempt);
-            if let Some(detail) = earlier.map(|earlier| earlier.detail).or(task.detail.filter(|_| attempt == last)) {
+            if let Some(detail) = found.and_then(|found| found.detail) {
                 output::note(format, &format!("attempt {attempt} ended: {detail}"));
             }
             return logs::run(session, &known, Selection { task: Some(shard), attempt: Some(attempt), ..selection })
                 .await;
         }
-        let path = format!("/v1/shards/{job}.{shard}/attempts/{attempt}/log");
-        let log = String::from_utf8_lossy(&session.client.send(Request::get(path)).await?.bytes).into_owned();
+        let found = found.ok_or_else(|| Failure::not_found(format!("attempt {id} not found")))?;
+        let log = found.log.unwrap_or_default();
         match format.is_json() {
             true => output::json(&json!({"id": id, "log": log})),
             false if log.is_empty() => {

@@ -6,10 +6,11 @@ use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::terminal::output;
+use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::change::{TRACEPARENT, trace_and_span};
 use forge_api::event::LogEntry;
 use forge_api::job::Job;
-use forge_api::shard::{Attempt, AttemptOutcome, Shard};
+use forge_api::shard::Shard;
 use forge_api::text::time;
 use forge_client::{Body, Request, cause_of, path};
 use forge_event::Timestamp;
@@ -151,8 +152,8 @@ fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) ->
         "endTimeUnixNano": nanoseconds(attempt.finished.as_deref(), now),
         "attributes": attributes(&[("forge.role", attempt.role.name()), ("forge.outcome", outcome)]),
     });
-    if !matches!(attempt.outcome, None | Some(AttemptOutcome::Accepted | AttemptOutcome::Revoked)) {
-        let reason = attempt.log.as_deref().or(attempt.reason.as_deref()).unwrap_or(outcome);
+    if attempt.failed {
+        let reason = attempt.detail.as_deref().unwrap_or(outcome);
         span["status"] = json!({"code": ERROR, "message": reason});
     }
     span
@@ -179,7 +180,8 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::shard::{AttemptSeconds, Role, ShardState};
+    use forge_api::attempt::{AttemptSeconds, Role};
+    use forge_api::shard::ShardState;
     use forge_event::{JobId, JobSubmitted};
 
     fn job() -> Job {
@@ -200,7 +202,10 @@ mod tests {
             started: format!("2026-12-20T12:00:0{n}Z"),
             finished: Some("2026-12-20T12:00:06Z".into()),
             outcome: Some(outcome),
-            reason: None,
+            failed: outcome == AttemptOutcome::Failed,
+            detail: None,
+            code: None,
+            has_logs: false,
             log: None,
             seconds: AttemptSeconds::default(),
             assigned_index: 6,

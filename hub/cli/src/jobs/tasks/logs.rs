@@ -205,9 +205,7 @@ impl Printer<'_> {
 
     /// Prints what there is of these tasks, one after the other, and continues those that are `live`.
     async fn whole(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
-        let has_started =
-            |task: &&Task| task.attempt.is_some() || task.earlier_attempts.last().is_some_and(|last| last.has_logs);
-        let tasks: Vec<Task> = tasks.iter().filter(has_started).cloned().collect();
+        let tasks: Vec<Task> = tasks.iter().filter(|task| task.attempt.is_some()).cloned().collect();
         for tasks in tasks.chunks(READS_MAX) {
             for (task, (mut log, mut parts)) in tasks.iter().zip(self.read(tasks, live).await?) {
                 // A running task may print faster than it can be read, so its end is what it has printed by now.

@@ -4,7 +4,8 @@ use super::logs;
 use crate::api::with_query;
 use crate::components::{Properties, id_link, label, link, name_of, page_header, sentence, status};
 use crate::layout::{self, Page};
-use crate::pages::{explanation, failure, files};
+use crate::pages::job::HISTORY_TIMEOUT;
+use crate::pages::{explanation, failure, files, shard};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
@@ -14,6 +15,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::explain::Explanation;
 use forge_api::job::Job;
 use forge_api::readable::{binary_bytes, span};
+use forge_api::shard::Shard;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::FileEntry;
@@ -21,6 +23,7 @@ use forge_api::{Problem, text};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use tokio::time::timeout;
 
 /// Maximum number and size of the output files that are shown as images.
 const IMAGES_MAX: usize = 6;
@@ -72,6 +75,10 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
 pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
     let log = |stream| logs::section(session, &job.id, task, stream);
     let (stdout, stderr) = tokio::join!(log(LogStream::Stdout), log(LogStream::Stderr));
+    // If the history is slow or unreadable, the page does without it, and only links to it.
+    let history = session.api.get::<Shard>(format!("/v1/shards/{}.{}", job.id, task.task));
+    let history =
+        if task.has_history() { timeout(HISTORY_TIMEOUT, history).await.ok().and_then(Result::ok) } else { None };
     let memory = |peak: u64| {
         let limit = task.memory_limit_bytes.map(binary_bytes);
         html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
@@ -112,7 +119,9 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             div {
                 (stdout)
                 (stderr)
-                @if !task.earlier_attempts.is_empty() { (earlier_attempts(session, job, task)) }
+                @if let Some(history) = history.filter(|history| !history.attempts.is_empty()) {
+                    section #attempts { h2 { "Attempts" } (shard::attempts(session, &history)) }
+                }
                 @if !images.is_empty() {
                     section #images {
                         h2 { "Images" }
@@ -134,24 +143,6 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             }
         }
     }
-}
-
-fn earlier_attempts(session: &Session, job: &Job, task: &Task) -> Markup {
-    let rows = task.earlier_attempts.iter().rev().map(|earlier| {
-        let log = |name| format!("/jobs/{}/tasks/{}/logs/{name}?attempt={}", job.id, task.task, earlier.attempt);
-        html! {
-            tr {
-                td { (earlier.attempt) }
-                td { (id_link(session, &earlier.agent)) }
-                td { (session.clock.seconds(&earlier.ended_at)) }
-                td { (earlier.duration_ms.map(span).unwrap_or_default()) }
-                td { (sentence(&earlier.detail)) }
-                td { @if earlier.has_logs { (link(&log("stdout"), "stdout")) " " (link(&log("stderr"), "stderr")) } }
-            }
-        }
-    });
-    let columns = ["Attempt", "Agent", "Ended", "Duration", "Reason", "Logs"].map(|heading| (heading, ""));
-    html! { section #attempts { h2 { "Earlier attempts" } (crate::components::table(&columns, rows)) } }
 }
 
 fn clean(written: &str) -> String {

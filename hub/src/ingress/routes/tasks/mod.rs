@@ -27,9 +27,6 @@ use order::{Filter, Listing, Order};
 use table::TaskTable;
 use value_page::{Cursor, LINGER, ValuePage};
 
-/// Maximum number of earlier attempts that are shown for one task.
-const ATTEMPTS_MAX: usize = 100;
-
 /// Lists the tasks of a job with their results. It has none until it has been planned.
 ///
 /// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks are
@@ -79,7 +76,7 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     }
     let (view, table) = TaskTable::in_view(&request, view, &id)?;
     let number = task_number(&table, &n)?;
-    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX, ATTEMPTS_MAX)).await?;
+    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
 }
 

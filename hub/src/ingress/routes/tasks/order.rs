@@ -16,8 +16,6 @@ use std::collections::BinaryHeap;
 
 /// A page ends early once its tasks' results and parameters add up to this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of earlier attempts that are listed with a task.
-const LISTED_ATTEMPTS_MAX: usize = 3;
 /// Text is compared by this many bytes.
 const KEY_BYTES_MAX: usize = 256;
 
@@ -107,8 +105,8 @@ impl Column {
             Column::Common("random") => Some(Key::Number(shuffled(entry.task))),
             Column::Common("state") => Some(Key::Number(rows.state(entry) as u64)),
             Column::Common("cause") => cause(entry).map(|cause| Key::text(cause.name())),
-            Column::Common("agent") => rows.attempt(entry).map(|(agent, _)| Key::Number(agent.0)),
-            Column::Common("attempt") => rows.attempt(entry).map(|(_, attempt)| Key::Number(attempt.into())),
+            Column::Common("agent") => rows.attempt(entry)?.map(|(agent, _)| Key::Number(agent.0)),
+            Column::Common("attempt") => rows.attempt(entry)?.map(|(_, attempt)| Key::Number(attempt.into())),
             Column::Common(name) => entry.result().and_then(|result| {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
                 Some(Key::Number(match *name {
@@ -215,7 +213,7 @@ impl Listing {
                 return Ok(Filled { has_more: true, ..filled });
             }
             if is_admitted {
-                let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX, LISTED_ATTEMPTS_MAX)?;
+                let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX)?;
                 let parameters =
                     task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
                 bytes += task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();

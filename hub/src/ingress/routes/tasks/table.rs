@@ -16,7 +16,7 @@ use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::Job;
-use forge_projections::{Adapters, RowOutcome, TaskRow, World};
+use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -63,7 +63,7 @@ impl TaskTable {
             let grants = world.scheduler.leases().of_job(id);
             let leases = grants.flat_map(|(agent, grant)| {
                 grant.leases().map(move |lease| {
-                    (running_task(world, lease), (agent, lease.attempt, world.scheduler.attempts().phase(lease)))
+                    (running_task(world, lease), (agent, grant.number, world.scheduler.attempts().phase(lease)))
                 })
             });
             Ok(TaskTable {
@@ -234,9 +234,16 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the agent and the number of a task's current or last attempt.
-    pub fn attempt(self, entry: &Entry) -> Option<(AgentId, AttemptNumber)> {
-        let running = || self.table.leases.get(&entry.task).map(|(agent, attempt, _)| (*agent, *attempt));
-        entry.row.as_ref().map(|row| (row.agent, row.attempt)).filter(|(_, attempt)| *attempt > 0).or_else(running)
+    pub fn attempt(self, entry: &Entry) -> Result<Option<(AgentId, AttemptNumber)>, Problem> {
+        if let Some(row) = entry.row.as_ref().filter(|row| row.number > 0) {
+            return Ok(Some((row.agent, row.number)));
+        }
+        if let Some((agent, number, _)) = self.table.leases.get(&entry.task) {
+            return Ok(Some((*agent, *number)));
+        }
+        let is_known = |ended: &EndedAttempt| ended.recorded <= self.table.index;
+        let last = self.reader.last_attempt(self.table.id, entry.task, is_known).map_err(retired_problem)?;
+        Ok(last.map(|last| (last.agent, last.number)))
     }
 
     /// Returns a task's value of each of the [`TaskTable::parameters`].
@@ -265,28 +272,20 @@ impl<'a> Rows<'a> {
         entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
     }
 
-    /// Returns a task, with its outputs unless it has more than `outputs_max`, and with up to `attempts_max` earlier
-    /// attempts.
-    pub fn task(self, entry: &Entry, outputs_max: usize, attempts_max: usize) -> Result<Task, Problem> {
+    /// Returns a task, with its outputs unless it has more than `outputs_max`.
+    pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
         let tasks = self.table.tasks.as_ref().ok_or_else(|| Problem::not_found(format!("task {}", entry.task)))?;
         let values = self.values(entry.task)?;
         let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
-        let (agent, attempt) = self.attempt(entry).map(|(agent, attempt)| (agent.to_string(), attempt)).unzip();
-        if let last @ 1.. = attempt.unwrap_or(AttemptNumber::MAX) - 1 {
-            let job = entry.row.as_ref().map_or(self.table.id, |row| row.job);
-            let ended: io::Result<Vec<_>> =
-                self.reader.attempts(job, entry.task, last).and_then(|ended| ended.take(attempts_max).collect());
-            let known = ended.map_err(retired_problem)?.into_iter().filter(|ended| ended.recorded <= self.table.index);
-            task.earlier_attempts = known.rev().map(bodies::earlier_attempt).collect();
-        }
+        let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
         let phase =
             self.table.leases.get(&entry.task).filter(|_| state == TaskState::Running).map(|(.., phase)| *phase);
-        let host =
-            self.attempt(entry).and_then(|(agent, _)| Some(self.table.agents.get(agent)?.capabilities.host.clone()));
+        let host = agent.and_then(|agent| Some(self.table.agents.get(agent)?.capabilities.host.clone()));
+        let agent = agent.map(|agent| agent.to_string());
         Ok(Task { state, phase, agent, host: host.filter(|host| !host.is_empty()), attempt, ..task })
     }
 }

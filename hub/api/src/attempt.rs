@@ -1,0 +1,90 @@
+//! The attempts at a shard or task.
+
+use crate::schema;
+use forge_event::named;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub use forge_event::{Phase, Role};
+
+named! {
+    /// How an attempt ended. The manual's page on attempts says what each outcome counts against, and who pays for it.
+    #[derive(ToSchema)]
+    pub enum AttemptOutcome {
+        Accepted = "accepted",
+        TaskFailed = "task-failed",
+        OutOfMemory = "out-of-memory",
+        Failed = "failed",
+        Rejected = "rejected",
+        Expired = "expired",
+        PreemptedTooOften = "preempted-too-often",
+        DiskFull = "disk-full",
+        Voided = "voided",
+        Recalled = "recalled",
+        Underestimated = "underestimated",
+        Unbatched = "unbatched",
+        Raced = "raced",
+        Crashed = "crashed",
+        Revoked = "revoked",
+        Preempted = "preempted",
+        Checkpointed = "checkpointed",
+        Disallowed = "disallowed",
+        Unfunded = "unfunded",
+        Cancelled = "cancelled",
+    }
+}
+
+/// Duration of each phase of an attempt. Null if unknown or still in progress.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AttemptSeconds {
+    /// Time spent waiting for an agent.
+    pub queue: Option<f64>,
+    /// Time from assignment to completion, including transfers.
+    pub run: Option<f64>,
+}
+
+/// One attempt to compute a shard or to run a task. A task that was taken back before it started has had no attempt.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Attempt {
+    #[schema(example = "j1842.17.1")]
+    pub id: String,
+    /// The attempt's number, from 1. A task sees it as `FORGE_ATTEMPT`.
+    pub n: u16,
+    #[schema(value_type = schema::Role)]
+    pub role: Role,
+    pub agent: String,
+    /// When the shard was queued; null for speculative attempts, copies and spot checks.
+    pub queued: Option<String>,
+    /// When the attempt was assigned.
+    pub started: String,
+    /// Null while the attempt is running.
+    pub finished: Option<String>,
+    /// Null while the attempt is running.
+    pub outcome: Option<AttemptOutcome>,
+    /// Whether the program failed or the agent lost the work, as opposed to a success or a planned stop.
+    pub failed: bool,
+    /// Why the attempt ended, for people to read. Null while it is running, and if it was accepted.
+    #[schema(example = "exited with code 3")]
+    pub detail: Option<String>,
+    /// The failure code that the agent reported, if any.
+    pub code: Option<String>,
+    /// The error output that the agent reported with `code`.
+    #[schema(example = "in.mp4: moov atom not found")]
+    pub log: Option<String>,
+    /// Whether a task's stdout or stderr was stored. Read them from `/v1/jobs/{id}/tasks/{n}/log` with `of_attempt`.
+    pub has_logs: bool,
+    pub seconds: AttemptSeconds,
+    pub assigned_index: u64,
+}
+
+impl Attempt {
+    /// Returns the name of the attempt's outcome, or `running` if it has none yet.
+    pub fn status(&self) -> &'static str {
+        self.outcome.map_or("running", AttemptOutcome::name)
+    }
+
+    /// Whether the attempt verifies the result of another attempt.
+    pub fn is_spot_check(&self) -> bool {
+        !self.role.is_work()
+    }
+}
