@@ -1,31 +1,31 @@
 //! The state of each shard or task of a job, and every transition between the states.
 //!
-//! ```text
-//!                   recall
-//!  Untouched ◄──────────────────────────────────────────────────────────────────────────┐
-//!   │     ▲                                                                             │
-//!   │     │ shorten_batch                                                               │
-//!   │     │                                                                             │
-//!   │   ┌─┴───────────────────────────────────────────────────────┐                     │
-//!   │   │           shorten_batch,          speculate             │   accept, finish    │
-//!   └──►│  Batched ───────────────► Leased ───────────► Racing    ├──────────────────► Done
-//! start │           end_batch        ▲  ▲                 │       │                     │
-//!       │                            │  └─────────────────┘       │                     │
-//!       │                            │   drop_out, end_race       │                     │
-//!       └────────────────────────────┼─────────────┬────────────┬─┘                     │
-//!                              retry │     requeue │      rerun │                       │
-//!                                    │             │            ▼                       │
-//!                                    │             │        Rerunning                   │
-//!                                    │             │    requeue │                       │
-//!                                  ┌─┴─────────────▼────────────▼─┐       requeue       │
-//!                                  │         end_backoff          │ (unsigned result)   │
-//!                                  │ Queued ◄─────────── Backoff  │◄────────────────────┘
-//!                                  └──────────────────────────────┘
+//! ```mermaid
+//! stateDiagram-v2
+//!     [*]       --> Untouched: add
+//!     Untouched --> Leased:    start
+//!     Untouched --> Batched:   start
+//!     Untouched --> Done:      finish (cancelled or reused)
+//!     Batched   --> Untouched: shorten_batch (the tasks that did not start)
+//!     Batched   --> Leased:    shorten_batch, end_batch
+//!     Leased    --> Racing:    speculate
+//!     Racing    --> Leased:    drop_out, end_race
+//!     Leased    --> Done:      finish (a task), accept (a built-in shard)
+//!     Leased    --> Rerunning: rerun
+//!     Leased    --> Backoff:   requeue
+//!     Leased    --> Queued:    requeue
+//!     Rerunning --> Backoff:   requeue
+//!     Rerunning --> Queued:    requeue
+//!     Backoff   --> Queued:    end_backoff
+//!     Backoff   --> Done:      finish (cancelled or abandoned)
+//!     Queued    --> Leased:    retry
+//!     Queued    --> Done:      finish (cancelled or abandoned)
+//!     Done      --> Queued:    requeue (an unsigned built-in result)
+//!     Done      --> Untouched: recall (a distrusted built-in result)
 //! ```
 //!
-//! Each arrow is a method of [`JobWork`]. In addition, `finish` takes a shard that is cancelled, abandoned or reused
-//! straight from `Untouched`, `Queued` or `Backoff` to `Done`. For a task, `Done` is final. Which ending of an attempt
-//! leads to a backoff is stated in [`RequeueReason::ending`].
+//! Each arrow is a method of [`JobWork`]. For a task, `Done` is final. A running task is cancelled or abandoned by being
+//! requeued first. [`RequeueReason::ending`] says which endings of an attempt lead to a backoff.
 //!
 //! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has one
 //! [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
@@ -55,7 +55,7 @@ const AVOID_TIME: DurationMs = DurationMs(5_000);
 pub enum ShardState {
     /// The shard is waiting for its first attempt.
     Untouched,
-    /// One agent holds a lease of the shard.
+    /// One agent holds a lease of the shard. When that ends, the shard moves on within the same event batch.
     Leased,
     /// The task shares a lease with these short tasks. The lease and the record are those of the first.
     Batched(Run),
