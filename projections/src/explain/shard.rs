@@ -8,7 +8,7 @@ use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::rules::Obstacle;
-use crate::scheduler::{Grant, JobWork, Room};
+use crate::scheduler::{Grant, JobWork, Passed, Room};
 use crate::verification::SpotCheck;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -240,7 +240,8 @@ impl Explainer<'_> {
     /// Determines what is ahead of the job's next shard while all matching agents are busy.
     pub(super) fn served_before(&self, id: JobId, job: &Job) -> Reason {
         let queue = self.scheduler.queue();
-        let first = queue.shapes_of(id).next().and_then(|shape| queue.first(shape, &Room::UNLIMITED, &|_, _| true));
+        let first =
+            queue.shapes_of(id).next().and_then(|shape| queue.first(shape, &Room::UNLIMITED, &Passed::default()));
         if first.is_some_and(|first| first.project != job.project()) {
             Reason::BehindOtherProjects
         } else if self.other_jobs(id, job).next().is_some() {

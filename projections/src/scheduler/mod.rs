@@ -33,7 +33,7 @@ pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
 pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd};
-pub(crate) use queue::{Part, Place, Room, Shape};
+pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use terms::GRACE_MIN;
@@ -196,7 +196,7 @@ impl Scheduler {
     /// Changes the states of a job's shards, and keeps the queue and the timers in step.
     pub(crate) fn update<T>(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork) -> T) -> T {
         let work = self.work.get_mut(&id).expect("the job is open and admitted");
-        let was_exhausted = work.untouched().shard_count() == 0 && work.requeued_count() == 0;
+
         let old_backoff_end = work.next_backoff_end();
         let outcome = change(work);
         let new_backoff_end = work.next_backoff_end();
@@ -205,29 +205,37 @@ impl Scheduler {
             new_backoff_end.into_iter().for_each(|at| self.backoffs.set_member((at, id), true));
         }
         self.rerunning.set_member(id, work.reruns().next().is_some());
-        if was_exhausted && work.requeued_count() > 0 {
-            self.queue.forgive(id);
-        }
+
         self.refresh_queue(id, job);
         outcome
     }
 
     /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
     pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
+        self.list_parts(id, job, false);
+    }
+
+    /// Gives a job new work, or pauses or resumes it. The job gains no advantage from having been idle.
+    fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
+        change(self.work.get_mut(&id).expect("the job is open and admitted"));
+        self.list_parts(id, job, true);
+    }
+
+    fn list_parts(&mut self, id: JobId, job: &Job, is_arrival: bool) {
         let work = self.work.get(&id).expect("the job is open and admitted");
         let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
         let parts: Vec<_> = work.parts().filter(|_| !work.is_paused).map(describe).collect();
-        self.queue.set_parts(id, &parts);
+        self.queue.set_parts(id, &parts, is_arrival);
     }
 
     /// Queues the shards of a new stage for their first attempt.
     pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
-        self.update(id, job, |work| shards.iter().for_each(|run| work.add(job, *run, origin)));
+        self.arrive(id, job, |work| shards.iter().for_each(|run| work.add(job, *run, origin)));
     }
 
     /// Queues `all` shards of a job's first stage, except the tasks that it has taken over from an earlier job.
     pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
-        self.update(id, job, |work| {
+        self.arrive(id, job, |work| {
             work.add(job, all, origin);
             job.reused.tasks.0.iter().for_each(|run| work.finish(job, *run));
         });
@@ -281,7 +289,7 @@ impl Scheduler {
         if work.is_paused == is_paused {
             return;
         }
-        self.update(id, job, |work| work.is_paused = is_paused);
+        self.arrive(id, job, |work| work.is_paused = is_paused);
         if is_paused {
             self.speculation.unwatch_job(id);
         } else {

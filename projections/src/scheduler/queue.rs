@@ -10,6 +10,7 @@ use crate::collections::{Bound, CowMap, Interner};
 use crate::demand::Demand;
 use crate::digest::impl_root;
 use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::RangeInclusive;
@@ -185,13 +186,26 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 }
 
-/// One person's entries of one shape. Untouched work is listed apart, because a project's quota holds back only that.
+/// Entries are listed by their progress, because some searches want only some of them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+enum Progress {
+    Retrying,
+    /// The shards are untouched, but their job has had a turn.
+    Continuing,
+    New,
+}
+
+impl Progress {
+    const ALL: [Progress; 3] = [Progress::Retrying, Progress::Continuing, Progress::New];
+}
+
+/// One person's entries of one shape and progress.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 struct List {
     shape: Shape,
     project: ProjectId,
     owner: Owner,
-    is_untouched: bool,
+    progress: Progress,
 }
 
 /// An entry's list, the virtual time of its job, the job and the part.
@@ -214,13 +228,18 @@ struct Member {
     priority: u8,
     /// The job's virtual time, which is 0 until it first has an entry.
     time: u128,
+    has_had_turn: bool,
     entries: Vec<Entry>,
 }
 
 impl Member {
     fn key(&self, job: JobId, entry: &Entry) -> Key {
-        let is_untouched = entry.part == Part::Untouched;
-        let list = List { shape: entry.shape, project: self.project, owner: self.owner, is_untouched };
+        let progress = match entry.part {
+            Part::Retries { .. } => Progress::Retrying,
+            Part::Untouched if self.has_had_turn => Progress::Continuing,
+            Part::Untouched => Progress::New,
+        };
+        let list = List { shape: entry.shape, project: self.project, owner: self.owner, progress };
         (list, self.time, job, entry.part)
     }
 }
@@ -242,11 +261,29 @@ pub(crate) struct Queue {
 
 impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; shapes });
 
+/// The entries that a series of searches has dealt with.
+#[derive(Default)]
+pub(crate) struct Passed {
+    parts: BTreeSet<(JobId, Part)>,
+    /// The virtual time and the job at which the search of each person's entries goes on.
+    cursors: BTreeMap<(ProjectId, Owner), (u128, JobId)>,
+}
+
+impl Passed {
+    /// Leaves an entry out of further searches, together with its owner's earlier ones.
+    pub fn add(&mut self, place: Place) {
+        self.parts.insert((place.job, place.part));
+        self.cursors.insert((place.project, place.owner), (place.job_time, place.job));
+    }
+}
+
 /// What a search of the queue is looking for.
+#[derive(Clone, Copy)]
 struct Search<'a> {
     shape: Shape,
     room: &'a Room,
-    is_wanted: &'a dyn Fn(JobId, Part) -> bool,
+    passed: &'a Passed,
+    progress: &'a [Progress],
 }
 
 impl Queue {
@@ -263,9 +300,9 @@ impl Queue {
         self.throttled.contains(&project)
     }
 
-    /// Returns the first entry of a shape that fits into `room` and that `is_wanted`.
-    pub fn first(&self, shape: Shape, room: &Room, is_wanted: &dyn Fn(JobId, Part) -> bool) -> Option<Place> {
-        let search = Search { shape, room, is_wanted };
+    /// Returns the first entry of a shape that fits into `room` and has not been `passed`.
+    pub fn first(&self, shape: Shape, room: &Room, passed: &Passed) -> Option<Place> {
+        let search = Search { shape, room, passed, progress: &Progress::ALL };
         self.projects.first(shape, (), |project_time, project| {
             Some(Place { project_time, ..self.first_of_project(&search, project)? })
         })
@@ -278,18 +315,21 @@ impl Queue {
     }
 
     fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: Owner) -> Option<Place> {
-        let first_of = |is_untouched| {
-            let list = List { shape: search.shape, project, owner, is_untouched };
+        let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
+        let first_of = |&progress| {
+            let mut keys = self.listed(List { shape: search.shape, project, owner, progress }, from, search.room);
             let &(_, job_time, job, part) =
-                self.listed(list, search.room).find(|(_, _, job, part)| (search.is_wanted)(*job, *part))?;
+                keys.find(|(_, _, job, part)| !search.passed.parts.contains(&(*job, *part)))?;
             Some(Place { project, owner, job_time, job, part, ..Place::default() })
         };
-        let untouched = if self.is_throttled(project) { None } else { first_of(true) };
-        first_of(false).into_iter().chain(untouched).min()
+        let may_start = |progress: &&Progress| **progress == Progress::Retrying || !self.is_throttled(project);
+        search.progress.iter().filter(may_start).filter_map(first_of).min()
     }
 
-    fn listed(&self, list: List, room: &Room) -> impl Iterator<Item = &Key> {
-        let keys = (list, 0, JobId(0), Part::Untouched)..=(list, u128::MAX, JobId(0), Part::Untouched);
+    /// Returns the entries of a list that fit into `room`, from this virtual time and job on.
+    fn listed(&self, list: List, (time, job): (u128, JobId), room: &Room) -> impl Iterator<Item = &Key> {
+        let first_part = Part::Retries { stage: 0, are_suspect: false };
+        let keys = (list, time, job, first_part)..=(list, u128::MAX, JobId(0), Part::Untouched);
         self.entries.search(keys, |Smallest(size)| room.fits(*size)).map(|(key, _)| key)
     }
 
@@ -299,17 +339,20 @@ impl Queue {
     }
 
     fn jobs_of_owner(&self, shape: Shape, project: ProjectId, owner: Owner) -> impl Iterator<Item = JobId> {
-        let lists = [false, true].map(|is_untouched| List { shape, project, owner, is_untouched });
-        lists.into_iter().flat_map(|list| self.listed(list, const { &Room::UNLIMITED })).map(|(_, _, job, _)| *job)
+        let lists = Progress::ALL.map(|progress| List { shape, project, owner, progress });
+        lists
+            .into_iter()
+            .flat_map(|list| self.listed(list, Default::default(), const { &Room::UNLIMITED }))
+            .map(|(_, _, job, _)| *job)
     }
 
     pub(super) fn add_job(&mut self, job: JobId, project: ProjectId, owner: &str, priority: u8) {
         let owner = Owner(u64::from_le_bytes(Digest::of(owner.as_bytes()).0.as_chunks().0[0]));
-        self.jobs.insert(job, Member { project, owner, priority, time: 0, entries: Vec::new() });
+        self.jobs.insert(job, Member { project, owner, priority, time: 0, has_had_turn: false, entries: Vec::new() });
     }
 
     pub(super) fn remove_job(&mut self, job: JobId) {
-        self.set_parts(job, &[]);
+        self.set_parts(job, &[], false);
         self.jobs.remove(&job);
     }
 
@@ -322,7 +365,9 @@ impl Queue {
     }
 
     /// Replaces a job's entries. Each waiting part is given with a demand of its shape, and with its size.
-    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)]) {
+    ///
+    /// `is_arrival` is set if the job has new work or has been resumed, so that it may have been idle until now.
+    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)], is_arrival: bool) {
         let old = self.jobs.get(&job).expect("the job is admitted");
         let is_unchanged = old.entries.len() == parts.len()
             && old.entries.iter().zip(parts).all(|(entry, (part, demand, size))| {
@@ -335,7 +380,7 @@ impl Queue {
         let mut new = Member { entries: Vec::new(), ..old };
         for &(part, ref demand, size) in parts {
             let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
-            if old.entries.iter().all(|known| known.part != part) {
+            if is_arrival {
                 let floor = self.catch_up(&old, &entry);
                 // Among new jobs, the higher priority goes first.
                 new.time = if new.time == 0 { floor + (STRIDE >> new.priority) } else { new.time.max(floor) };
@@ -364,30 +409,33 @@ impl Queue {
         self.jobs.insert(job, new);
     }
 
-    /// Lets a job that has nothing in the queue return to it like a new job of its owner.
-    ///
-    /// New jobs have not been charged anything, so a steady stream of them would otherwise starve the job's retries.
-    pub(super) fn forgive(&mut self, job: JobId) {
-        if let Some(member) = self.jobs.get_mut(&job).filter(|member| member.entries.is_empty()) {
-            member.time = 0;
-        }
-    }
-
     /// Brings the project and the owner of a new entry level with its rivals, which a stale virtual time would lock out.
     /// Returns the virtual time that does the same for its job.
     ///
     /// Larger entries are no rivals. No agent may be able to run them, in which case their own virtual time is stale.
-    fn catch_up(&mut self, &Member { project, owner, .. }: &Member, entry: &Entry) -> u128 {
+    fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
         let mut room = Room::default();
         room.add(entry.size);
-        let search = Search { shape: entry.shape, room: &room, is_wanted: &|_, _| true };
-        let among_projects = self.first(entry.shape, &room, search.is_wanted);
+        let passed = &Passed::default();
+        let search = Search { shape: entry.shape, room: &room, passed, progress: &Progress::ALL };
+        let among_projects = self.first(entry.shape, &room, passed);
         let among_owners = self.first_of_project(&search, project);
         let among_jobs = self.first_of_owner(&search, project, owner);
         self.projects.catch_up((), project, among_projects.map(|rival| rival.project_time));
         self.owners.catch_up(project, owner, among_owners.map(|rival| rival.owner_time));
         let clock = self.job_clocks.get(&(project, owner)).copied();
-        among_jobs.map(|rival| rival.job_time).or(clock).unwrap_or(0)
+        let floor = among_jobs.map(|rival| rival.job_time).or(clock).unwrap_or(0);
+        if has_had_turn {
+            return floor;
+        }
+        // Jobs that need only one turn leave before their charge has any effect, so a stream of them would stop virtual
+        // time. A new job therefore waits behind the first one that has had a turn, unless it has a higher priority.
+        let started = Search { progress: &[Progress::Retrying, Progress::Continuing], ..search };
+        let first_started = self
+            .first_of_owner(&started, project, owner)
+            .or_else(|| self.first_of_owner(&Search { room: &Room::UNLIMITED, ..started }, project, owner));
+        let ahead = first_started.filter(|first| self.jobs.get(&first.job).is_some_and(|job| job.priority >= priority));
+        ahead.map_or(floor, |first| first.job_time.max(floor))
     }
 
     /// Charges `work`, in micro-credits, to a job, its owner and its project.
@@ -398,10 +446,11 @@ impl Queue {
         *clock = time.max(*clock);
         self.owners.charge(project, owner, work * STRIDE);
         self.projects.charge((), project, work * STRIDE / u128::from(project_weight));
+        let before = Member { entries: Vec::new(), ..*member };
+        member.has_had_turn = true;
         member.time += (work * STRIDE) >> priority;
         for entry in &member.entries {
-            let key @ (list, ..) = member.key(job, entry);
-            self.entries.rekey(&(list, time, job, entry.part), key);
+            self.entries.rekey(&before.key(job, entry), member.key(job, entry));
             self.owners.list(entry.shape, project, owner);
             self.projects.list(entry.shape, (), project);
         }

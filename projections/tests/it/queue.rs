@@ -118,17 +118,21 @@ fn retries_and_new_work_share_an_agent() {
 }
 
 #[test]
-fn stream_of_new_jobs_does_not_starve_a_retry() {
-    let mut cluster = Cluster::new();
-    let agent = cluster.agent(1, 4);
-    let retried = cluster.job(1, 1);
-    cluster.job(1, 1);
-    cluster.finish(agent, TaskVerdict::Preempted);
-    let order = [(); 3].map(|()| {
-        cluster.job(1, 1);
-        cluster.finish(agent, TaskVerdict::Succeeded)
-    });
-    assert!(order.contains(&retried), "{retried} is not among {order:?}");
+fn stream_of_new_jobs_starves_neither_retries_nor_the_rest_of_a_job() {
+    for memory_gib in [1, 2] {
+        let mut cluster = Cluster::new();
+        let lost = cluster.agent(3, 8);
+        let old = cluster.job(6, memory_gib);
+        cluster.leave(lost);
+        let agent = cluster.agent(1, 4);
+        for _ in 0..40 {
+            while cluster.hub.leader.scheduler.all_work().filter(|(_, work)| work.next_shard().is_some()).count() < 4 {
+                cluster.job(1, 1);
+            }
+            cluster.finish(agent, TaskVerdict::Succeeded);
+        }
+        assert_eq!(cluster.hub.leader.jobs[old].task_counts().succeeded, 6);
+    }
 }
 
 #[test]

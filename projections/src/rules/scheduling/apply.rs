@@ -141,10 +141,12 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
 }
 
-/// Returns whether an agent may hand these shards back. Beyond the limit, that counts as a failure to start them.
+/// Returns whether an agent may hand these shards back. Beyond the limit, or once they run, that is a failure.
 fn may_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
     let is_at_limit = |task| world.scheduler.history(e.job, task).has_reached(AttemptLimit::HandBacks);
-    world.jobs[e.job].has_tasks() && !e.shards.iter().any(is_at_limit)
+    let has_started =
+        |shard| world.scheduler.attempts().phase(LeaseId { job: e.job, shard, attempt: e.attempt }) >= Phase::Running;
+    world.jobs[e.job].has_tasks() && !e.shards.iter().any(|task| is_at_limit(task) || has_started(task))
 }
 
 /// Changes the history of a shard of an open job.

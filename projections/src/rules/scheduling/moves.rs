@@ -37,9 +37,7 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     let work = scheduler.work(id)?;
     let grant = scheduler.leases().find(holder, lease)?;
     let history = work.history(shard);
-    // While the job has tasks in the queue, an idle agent could as well take one of those.
-    if job.queued_count() > 0
-        || work.is_paused
+    if work.is_paused
         || history.has_reached(AttemptLimit::Moves)
         || work.race(shard).is_some()
         || history.setbacks.is_suspect()

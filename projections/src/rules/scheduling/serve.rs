@@ -12,7 +12,7 @@ use super::retry::candidates;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
-use crate::scheduler::{Part, Place, Position, Room, Shape};
+use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -22,19 +22,22 @@ use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardInd
 const BATCHES_MAX: u64 = 256;
 
 /// What one pass over the queue has learnt about a shape. Agents only get fuller during a pass, so it stays true.
+#[derive(Default)]
 struct Lane {
     /// The sizes that are still worth trying.
     room: Room,
     /// The sizes for which agents have been withheld.
     blocked: Vec<Resources>,
-    /// The parts that have had a miss, each with the shard at which to go on, if there is one.
-    resume_at: BTreeMap<(JobId, Part), Option<Position>>,
+    /// The parts that have nothing left to try.
+    passed: Passed,
+    /// The parts that have had a miss, each with the shard at which to go on.
+    resume_at: BTreeMap<(JobId, Part), Position>,
 }
 
 impl Lane {
     /// Returns where the search within a part of a job goes on.
     fn start_of(&self, job: JobId, part: Part) -> Position {
-        self.resume_at.get(&(job, part)).copied().flatten().unwrap_or_default()
+        self.resume_at.get(&(job, part)).copied().unwrap_or_default()
     }
 }
 
@@ -75,16 +78,12 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
     while let Some(Reverse((_, shape))) = line.pop().filter(|_| d.world.scheduler.workers().any_ready()) {
-        let lane = lanes.entry(shape).or_insert(Lane {
-            room: Room::UNLIMITED,
-            blocked: Vec::new(),
-            resume_at: BTreeMap::new(),
-        });
+        let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
         if lane.room.is_empty() {
             continue;
         }
-        let has_more = |job, part| lane.resume_at.get(&(job, part)) != Some(&None);
-        let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &has_more) else { continue };
+
+        let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &lane.passed) else { continue };
         let is_first = line.peek().is_none_or(|Reverse((other, _))| next <= *other);
         line.push(Reverse((next, shape)));
         if !is_first {
@@ -114,11 +113,14 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
                     lane.blocked.push(size);
                 }
                 d.withheld.extend(agents);
-                lane.resume_at.insert((job, part), resume_at);
+                match resume_at {
+                    Some(position) => drop(lane.resume_at.insert((job, part), position)),
+                    None => lane.passed.add(next),
+                }
                 let scheduler = &d.world.scheduler;
                 lane.room = scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &lane.blocked);
             }
-            Offer::Nothing => drop(lane.resume_at.insert((job, part), None)),
+            Offer::Nothing => lane.passed.add(next),
         }
     }
     true
@@ -189,8 +191,9 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let has_builds = has_builds(d, id, demand);
     let is_eligible = |agent| may_retry(agent) && has_builds(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
-    // If the size is what rules these retries out, the narrower search skips them all without visiting them.
-    let is_restricted = place(d, (id, first), demand, |_| true).is_some();
+    // A miss usually narrows the search, which then skips similar retries without visiting them. If an earlier miss has
+    // not done that, something other than their size rules them out.
+    let is_restricted = agents.is_empty() && !lane.resume_at.is_empty();
     let last = if is_restricted { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
 }
