@@ -283,6 +283,6 @@ mod tests {
         let heading = table.csv_heading();
         let row = table.csv_rows(&[task]);
         assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
-        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,,\n");
+        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,\n");
     }
 }
