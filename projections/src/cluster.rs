@@ -3,6 +3,7 @@
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,6 +12,9 @@ use serde::{Deserialize, Serialize};
 
 /// The highest index at which an incarnation may start. It leaves room below 2^53, the limit of exact JSON numbers.
 const INCARNATION_MAX: EventIndex = EventIndex(1 << 52);
+
+/// How long a step with a bug is skipped before it is tried again.
+pub const SUSPENSION: DurationMs = DurationMs(60_000);
 
 /// The position and log time of the event being applied.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +69,14 @@ pub struct Pruned {
     pub at: Timestamp,
 }
 
+/// A `rules.faulted` event, with its position and log time.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct RecordedFault {
+    pub index: EventIndex,
+    pub at: Timestamp,
+    pub fault: RulesFaulted,
+}
+
 /// Cluster membership and leadership.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Cluster {
@@ -79,9 +91,15 @@ pub struct Cluster {
     extension_ms: u64,
     /// The last event covered by a `state.rooted` event.
     rooted_upto: EventIndex,
+    last_fault: Option<RecordedFault>,
+    /// When each step's latest suspension ends.
+    suspensions: BTreeMap<Step, Timestamp>,
 }
 
-impl_root!(Cluster { nodes, invites; pruned, leader, recovered_at, incarnation, extension_ms, rooted_upto });
+impl_root!(Cluster {
+    nodes, invites;
+    pruned, leader, recovered_at, incarnation, extension_ms, rooted_upto, last_fault, suspensions
+});
 
 impl Cluster {
     /// Returns a node, even a removed one.
@@ -138,6 +156,28 @@ impl Cluster {
     /// Returns the last event that any member has archived.
     pub fn archived_by_any(&self) -> EventIndex {
         self.members().map(|(_, node)| node.archived_upto).max().unwrap_or_default()
+    }
+
+    /// Returns the most recent bug in the rules.
+    pub fn last_fault(&self) -> Option<&RecordedFault> {
+        self.last_fault.as_ref()
+    }
+
+    /// Returns the decision steps that are skipped at log time `at`.
+    pub fn suspended_steps(&self, at: Timestamp) -> impl Iterator<Item = Step> {
+        self.suspensions.iter().filter(move |(_, until)| at < **until).map(|(step, _)| *step)
+    }
+
+    pub(crate) fn record_fault(&mut self, fault: &RulesFaulted, Now { index, at }: Now) {
+        self.suspensions.extend(fault.steps.iter().map(|step| (*step, at.after(SUSPENSION))));
+        self.last_fault = Some(RecordedFault { index, at, fault: fault.clone() });
+    }
+
+    /// Removes a job that is retiring from the last fault. The event still names it.
+    pub(crate) fn forget_job(&mut self, id: JobId) {
+        if let Some(recorded) = &mut self.last_fault {
+            recorded.fault.jobs.retain(|job| *job != id);
+        }
     }
 
     pub fn pruned(&self) -> Pruned {

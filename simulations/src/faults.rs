@@ -1,5 +1,6 @@
 //! Injects the planned faults and heals them at the end.
 
+use crate::broken_kind::BrokenKind;
 use crate::invariants::Observation;
 use crate::network::{Endpoint, LinkConditions, Network};
 use crate::node::Cluster;
@@ -11,6 +12,7 @@ use forge_event::codec::encode_batch;
 use forge_event::*;
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
+use forge_projections::jobs::Job;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -59,6 +61,7 @@ impl FaultInjector {
     /// Clears all faults and starts every node.
     pub async fn heal(&self) {
         self.trace.note_text(Kind::Fault, || "heal".into());
+        self.cluster.set_rules_broken(false);
         self.network.reconnect_all();
         self.network.set_conditions(LinkConditions::perfect());
         for node in 1..=NODES {
@@ -106,6 +109,16 @@ impl FaultInjector {
                 self.cluster.start(other).await;
                 tokio::time::sleep(Duration::from_millis(down_ms)).await;
                 self.cluster.start(leader).await;
+            }
+            Fault::RulesBug { for_ms } => {
+                // Without an open job of the kind, the bug would only reject submissions.
+                let is_trigger = |job: &Job| job.ended.is_none() && job.submitted.kind == BrokenKind::KIND;
+                while !self.oracle.read(|world| world.jobs.iter().any(|(_, job)| is_trigger(job))) {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                self.cluster.set_rules_broken(true);
+                tokio::time::sleep(Duration::from_millis(for_ms)).await;
+                self.cluster.set_rules_broken(false);
             }
             Fault::PowerCut { down_ms } => {
                 self.trace.count_fault("power cut of all nodes");

@@ -11,6 +11,7 @@ compile_error!(
 pub mod agents;
 mod blob_folder;
 mod blobs;
+mod broken_kind;
 pub mod churn;
 pub mod clients;
 pub mod clock;
@@ -89,7 +90,7 @@ pub const WORKLOADS: [&str; 28] = [
 ];
 
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 33] = [
+pub const FAULTS: [&str; 35] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -106,6 +107,8 @@ pub const FAULTS: [&str; 33] = [
     "sector lost",
     "sector torn",
     "slow disk",
+    "request hit a bug",
+    "job hit a bug",
     "clock skewed",
     "snapshot taken",
     "restart from snapshot",

@@ -1,6 +1,7 @@
 //! Starts and crashes nodes. A node restarts from whatever survived in its storage.
 
 use crate::blob_folder::BlobFolder;
+use crate::broken_kind::BrokenKind;
 use crate::clock::{self, Skew};
 use crate::disk::VirtualDisk;
 use crate::files::VirtualFiles;
@@ -45,6 +46,7 @@ const PURGE_KEEP_ENTRIES: u64 = 48;
 pub(crate) struct Cluster(Arc<Shared>);
 
 struct Shared {
+    adapters: &'static BrokenKind,
     seed: u64,
     segment_events: u64,
     started: Instant,
@@ -124,6 +126,7 @@ impl Cluster {
         });
         let nodes = nodes.collect();
         Cluster(Arc::new(Shared {
+            adapters: BrokenKind::leak(),
             seed: plan.seed,
             segment_events: plan.segment_events,
             started: Instant::now(),
@@ -133,6 +136,11 @@ impl Cluster {
             nodes: Mutex::new(nodes),
             agents: Mutex::default(),
         }))
+    }
+
+    /// Switches the injected bug on or off in the rules of every node.
+    pub fn set_rules_broken(&self, is_broken: bool) {
+        self.0.adapters.set_broken(is_broken);
     }
 
     pub fn add_agent(&self, number: u64, agent: KnownAgent) {
@@ -309,6 +317,7 @@ impl Cluster {
         let resources = NodeResources {
             blobs: Some(dir),
             rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
+            sequencer_adapters: Some(self.0.adapters),
             ..NodeResources::default()
         };
         let metrics = Arc::new(Metrics::default());

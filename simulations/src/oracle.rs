@@ -194,6 +194,8 @@ impl Inner {
                     _ => {}
                 },
                 Event::JobRetired(_) => trace.count_workload("job retired"),
+                Event::RulesFaulted(e) if e.jobs.is_empty() => trace.count_fault("request hit a bug"),
+                Event::RulesFaulted(_) => trace.count_fault("job hit a bug"),
                 Event::LogPruned(_) => trace.count_workload("log pruned"),
                 Event::CheckpointReceived(_) => trace.count_fault("checkpoint taken"),
                 Event::AgentJoined(e) if !e.crashed.is_empty() => trace.count_fault("crashed shards reported"),

@@ -70,6 +70,10 @@ pub enum Fault {
         after_ms: u64,
         down_ms: u64,
     },
+    /// Jobs of one kind make the rules panic.
+    RulesBug {
+        for_ms: u64,
+    },
     PowerCut {
         down_ms: u64,
     },
@@ -257,7 +261,7 @@ fn fault(rng: &mut SimRng) -> Fault {
     let target = target(rng);
     let down_ms = rng.between(100, 2_500);
     let for_ms = rng.between(300, 2_500);
-    match rng.below(14) {
+    match rng.below(16) {
         0 | 1 => Fault::Crash { target, down_ms },
         2 | 3 => Fault::CrashMidWrite { target, operations: rng.between(1, 24), down_ms },
         4 => Fault::CrashInElection { after_ms: rng.between(300, 700), down_ms },
@@ -267,6 +271,7 @@ fn fault(rng: &mut SimRng) -> Fault {
         8 => Fault::DropIncoming { target, for_ms },
         9 | 10 => Fault::SlowDisk { target, sync_ms: rng.between(20, 120), for_ms },
         11 | 12 => Fault::Transfer,
+        13 | 14 => Fault::RulesBug { for_ms },
         _ => Fault::Snapshot { target },
     }
 }

@@ -146,9 +146,61 @@ pub struct Cluster {
     /// Whether this node is missing part of the log's history.
     pub incomplete: bool,
     pub storage_degraded: bool,
+    pub rules: RulesHealth,
     /// Damage on the node that served the request; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<Damage>,
+}
+
+named! {
+    /// Whether the rules, which make all of the hub's decisions, have hit a bug.
+    #[derive(ToSchema)]
+    pub enum RulesState {
+        Healthy = "healthy",
+        /// There was a bug in the last 24 hours. It affected only the jobs or requests that triggered it.
+        Contained = "contained",
+        /// Some decision steps are suspended.
+        Degraded = "degraded",
+        /// The leader rejects all writes.
+        Halted = "halted",
+    }
+}
+
+/// The state of the rules, and its cause.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RulesHealth {
+    pub state: RulesState,
+    /// The decision steps that are being skipped, such as `retirement`.
+    pub suspended_steps: Vec<String>,
+    /// Null unless a bug was recorded in the last 24 hours.
+    pub last_fault: Option<RulesFault>,
+}
+
+/// A bug in the rules, as its `rules.faulted` event records it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RulesFault {
+    pub index: u64,
+    pub at: String,
+    pub message: String,
+    /// The jobs that triggered the bug and failed, until they retire.
+    pub jobs: Vec<String>,
+}
+
+impl RulesHealth {
+    /// Describes the bug and its consequences, or returns `None` if the rules are healthy.
+    pub fn problem(&self) -> Option<String> {
+        if self.state == RulesState::Halted {
+            return Some("The leader rejects all writes because of a bug in the rules. See its log output.".into());
+        }
+        let RulesFault { index, at, message, jobs } = self.last_fault.as_ref()?;
+        let mut text = format!("The rules hit a bug at {at} (event {index}): {message}.");
+        for (label, names) in [("Failed jobs", jobs), ("Suspended steps", &self.suspended_steps)] {
+            if !names.is_empty() {
+                text += &format!(" {label}: {}.", names.join(", "));
+            }
+        }
+        Some(text)
+    }
 }
 
 /// Damaged or missing files, which the node tries to restore from its peers.
@@ -236,4 +288,7 @@ pub struct Health {
     /// Outcome of each readiness check; absent for the liveness probe.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checks: BTreeMap<String, bool>,
+    /// Absent for the liveness probe. Only `halted` makes a node unready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<RulesState>,
 }

@@ -109,6 +109,7 @@ fn details(data: EventData) -> Option<String> {
             format!("Cluster recovered from {node} at {wall}; the log continues at event {incarnation}")
         }
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
+        RulesFaulted { node, message, .. } => format!("Bug in the rules on {node}: {message}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
         ProjectConsentSet { provider, is_allowed: true } => format!("Provider {provider} allowed to run commands"),

@@ -149,6 +149,10 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             row!("see what the agents reported", "forge job logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
         ],
+        Failure::Internal(fault) => vec![
+            row!("ask an operator to report the bug", "forge log show {fault}"),
+            retry("retry, in case the bug depends on timing"),
+        ],
         Failure::NoPrice(_) => vec![retry("ask an operator to set a price for this kind, then retry")],
         Failure::Credits { project, cost, limit, .. } => match limit {
             CreditLimit::Job { max, .. } => {

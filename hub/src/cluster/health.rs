@@ -10,7 +10,7 @@ pub fn member_state(health: Health, info: Option<&NodeInfo>, status: &Status) ->
     match (health, info) {
         (Health::Lost, _) => MemberState::Lost,
         (_, Some(info)) if info.is_repairing => MemberState::Repairing,
-        (_, Some(info)) if info.is_storage_degraded => MemberState::Stalled,
+        (_, Some(info)) if info.is_storage_degraded || info.is_halted => MemberState::Stalled,
         (Health::Stalled, _) => MemberState::Stalled,
         (_, Some(info)) if info.blobs.error.is_some() || info.damaged_records.is_some() => MemberState::Degraded,
         (Health::Lagging, _) => MemberState::Lagging,

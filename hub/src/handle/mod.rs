@@ -6,10 +6,12 @@ mod leader_health;
 mod progress;
 mod queues;
 pub mod retired;
+mod rules_health;
 
 pub use blob_health::{BlobHealth, settled_voters};
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
+pub use rules_health::{HaltFlag, rules_health};
 
 use crate::clock::Clock;
 use committed::{CommittedWorld, Voided};
@@ -57,6 +59,7 @@ struct Inner {
     requests: mpsc::Sender<Request>,
     forwarder: Forwarder,
     leader_health: LeaderHealth,
+    halt: HaltFlag,
     progress: ProgressTable,
     blob_health: watch::Sender<BlobHealth>,
     unknown_keys: DefaultDirectRateLimiter,
@@ -90,6 +93,7 @@ impl Hub {
             requests,
             forwarder,
             leader_health,
+            halt: HaltFlag::default(),
             progress,
             blob_health: watch::Sender::default(),
             unknown_keys,
@@ -119,6 +123,21 @@ impl Hub {
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
+    }
+
+    /// Returns the flag with which the sequencer reports a bug that it cannot contain.
+    pub(crate) fn halt_flag(&self) -> HaltFlag {
+        self.0.halt.clone()
+    }
+
+    /// Returns whether this node is the leader, and rejects all writes because of a bug in the rules.
+    pub fn is_halted(&self) -> bool {
+        self.0.halt.is_set() && self.is_leader()
+    }
+
+    /// Returns the health of the rules, as far as this node knows it without asking the leader.
+    pub fn rules_health(&self) -> forge_api::cluster::RulesHealth {
+        self.read(|world| rules_health(world, self.clock().now(), self.is_halted()))
     }
 
     fn leader_wait(&self, usual: Duration) -> Duration {

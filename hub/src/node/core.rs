@@ -33,6 +33,8 @@ pub struct NodeResources {
     pub rest: Option<RestAccess>,
     pub work_memory: WorkMemory,
     pub check_crashes: CheckCrashes,
+    /// Replaces the built-in adapters in the sequencer, so that tests and the simulator can make the rules panic.
+    pub sequencer_adapters: Option<&'static dyn forge_projections::Adapters>,
 }
 
 /// The inputs of [`start`].
@@ -70,20 +72,20 @@ pub fn start(parts: CoreParts) -> Core {
     let (forwarder, forwarding) = peers::forwarder(transport.clone(), log.role());
     // `Hub` handles keep the forwarder alive and may outlive the core, so stop its task explicitly.
     tasks.spawn(run_until(stop.clone(), forwarding));
-    let adapters = &Registry;
+    let hub = Hub::new(node, log.clone(), committed.clone(), clock.clone(), &Registry, requests, forwarder);
     let driven = sequencer::Sequencer {
         node,
-        log: log.clone(),
-        committed: committed.clone(),
-        clock: clock.clone(),
-        adapters,
+        log,
+        committed,
+        clock,
+        adapters: resources.sequencer_adapters.unwrap_or(&Registry),
+        halt: hub.halt_flag(),
         metrics: metrics.clone(),
         requests: waiting,
         transport: transport.clone(),
         stop: stop.clone(),
     };
     tasks.spawn(sequencer::run(driven));
-    let hub = Hub::new(node, log, committed, clock, adapters, requests, forwarder);
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
     let budget = Budget::new(resources.work_memory);
     let dispatcher = Dispatcher::new(

@@ -1,16 +1,17 @@
 //! The sequencer's state machine, which collects commands into event batches. Pure.
 //!
 //! Each fact is validated against `head`, a speculative copy of the state, and applied to it immediately. Decisions are
-//! then derived on `head` as well, so an invalid batch never reaches the log. A panic fails only the requests in that
-//! batch.
+//! then derived on `head` as well, so an invalid batch never reaches the log. If the rules panic, the
+//! [guard](super::guard) replaces the machine.
 
 use super::group_results;
 use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
-use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World};
+use forge_projections::{
+    Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
+};
 use std::collections::{BTreeMap, VecDeque};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A batch of this size is closed even if others are in flight. With its headers, it fits in 64 KiB.
 const BATCH_BYTES_TARGET: usize = 60 * 1024;
@@ -70,7 +71,7 @@ pub struct Machine<T> {
     responses: Vec<(T, CommandResult)>,
     /// `decide` need not be called before this time.
     decide_after: Timestamp,
-    /// Set when `head` can no longer be trusted, because a command panicked or an append failed.
+    /// Set when `head` can no longer be trusted, because an append failed.
     broken: bool,
 }
 
@@ -190,26 +191,19 @@ impl<T> Machine<T> {
 
     /// Validates a fact, applies it to `head` and returns its index.
     fn apply_fact(&mut self, fact: Fact, at: Timestamp, adapters: &dyn Adapters) -> Result<EventIndex, CommandError> {
-        let head = &mut self.head;
-        let applied = catch_unwind(AssertUnwindSafe(|| {
-            head.admit(&fact, at, adapters)?;
-            head.apply(fact.origin.as_ref(), &fact.event, adapters);
-            Ok::<(), Rejection>(())
-        }));
-        match applied {
-            Ok(Ok(())) => {
-                let bytes = codec::encoded_len(&fact.origin) + self.head.applied_len();
-                let batch = self.batch();
-                batch.bytes += bytes;
-                batch.facts.push(fact);
-                Ok(EventIndex(batch.expected.events + batch.facts.len() as u64))
-            }
-            Ok(Err(rejection)) => Err(rejection.into()),
-            Err(_) => {
-                self.broken = true;
-                Err(CommandError::Internal)
-            }
+        let open = self.batch();
+        let index = EventIndex(open.expected.events + open.facts.len() as u64 + 1);
+        // Until it has been admitted, a client's request may name a job that the client has no right to.
+        if let Some(job) = job_of(index, &fact.event).filter(|_| fact.origin.is_none()) {
+            self.head.working_on(job);
         }
+        self.head.admit(&fact, at, adapters)?;
+        self.head.apply(fact.origin.as_ref(), &fact.event, adapters);
+        let bytes = codec::encoded_len(&fact.origin) + self.head.applied_len();
+        let batch = self.batch();
+        batch.bytes += bytes;
+        batch.facts.push(fact);
+        Ok(index)
     }
 
     /// Returns the outcome of an earlier request with the same idempotency key.
@@ -274,10 +268,7 @@ impl<T> Machine<T> {
             return None;
         }
         self.apply_deliveries(adapters);
-        if self.broken {
-            return None;
-        }
-        let decisions = self.decide_on_head(adapters)?;
+        let decisions = self.head.decide(adapters);
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
             self.decide_after = now.after(DECIDE_PAUSE);
@@ -302,16 +293,6 @@ impl<T> Machine<T> {
         let frame = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
         Some(frame)
-    }
-
-    /// Derives decisions on `head`. A panic abandons the batch.
-    fn decide_on_head(&mut self, adapters: &dyn Adapters) -> Option<Vec<Event>> {
-        let head = &mut self.head;
-        let decided = catch_unwind(AssertUnwindSafe(|| head.decide(adapters)));
-        if decided.is_err() {
-            self.broken = true;
-        }
-        decided.ok()
     }
 
     /// Assigns positions to the open batch's results, agent by agent, and adds them as facts.
@@ -388,16 +369,6 @@ impl<T> Machine<T> {
         self.broken = true;
         let waiters = self.in_flight.pop_front().expect("every outcome has a matching append");
         self.responses.extend(waiters.into_iter().map(|w| (w.token, Err(error.clone()))));
-    }
-
-    /// Fails the requests in the open batch. Call this once the machine is broken and nothing is in flight, then create
-    /// a new machine.
-    pub fn fail_open_batch(&mut self, error: CommandError) {
-        let Some(open) = self.open.take() else { return };
-        let tokens = open.waiters.into_iter().map(|w| w.token);
-        let tokens = tokens.chain(open.delivering.into_iter().map(|d| d.token));
-        let delivered = open.delivered.into_iter().flat_map(|d| d.requests).map(|(token, _)| token);
-        self.responses.extend(tokens.chain(delivered).map(|token| (token, Err(error.clone()))));
     }
 }
 

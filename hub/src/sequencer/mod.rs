@@ -1,6 +1,8 @@
 //! The sequencer: orders commands into event batches and appends them to the log. Active only on the leader.
 
+mod diagnosis;
 mod group_results;
+mod guard;
 mod log_clock;
 mod machine;
 mod task;

@@ -1,11 +1,11 @@
 //! The sequencer's task: connects the state machine to the command queue and the log.
 
+use super::guard::Guard;
 use super::log_clock::{LogClock, SKEW_MAX};
-use super::machine::Machine;
 use crate::clock::Clock;
 use crate::cluster::peers::request_node_info;
 use crate::handle::committed::CommittedWorld;
-use crate::handle::{ReplyTo, Request};
+use crate::handle::{CommandResult, HaltFlag, ReplyTo, Request};
 use crate::telemetry::metrics::Metrics;
 use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{AppendRejection, Appended, Log};
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
 /// Capacity of the command queue. Further commands fail with `Overloaded`.
 pub const COMMANDS_WAITING_MAX: usize = 4096;
@@ -34,6 +34,9 @@ const RETRY_MAX: Duration = Duration::from_millis(160);
 /// Timeout for a new leader to read the other nodes' clocks.
 const CLOCK_CHECK_TIMEOUT: Duration = forge_network::round_trips(1);
 
+/// How long a leader waits before it tries again after a bug that it could not contain.
+const HALT_PAUSE: Duration = Duration::from_secs(5);
+
 /// The inputs of [`run`].
 pub struct Sequencer {
     pub node: NodeId,
@@ -45,6 +48,7 @@ pub struct Sequencer {
     pub requests: mpsc::Receiver<Request>,
     /// Used to read the other nodes' clocks.
     pub transport: Arc<dyn Transport>,
+    pub halt: HaltFlag,
     pub stop: CancellationToken,
 }
 
@@ -143,13 +147,30 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         return;
     }
     let time = start_log_clock(sequencer, world.at).await;
-    let mut machine: Machine<ReplyTo> = Machine::new(world);
+    let term_start = term_start(sequencer, &world, &time, term);
+    let mut machine = Guard::new(world, sequencer.adapters);
     let mut appends = Appends::new();
-    start_term(sequencer, &mut machine, &time, term);
-    while !(machine.is_broken() && machine.in_flight() == 0) {
-        close_batch(sequencer, &mut machine, &time, &mut appends, term);
-        send_responses(sequencer, &mut machine);
-        let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(time.at(sequencer.clock.now())).0));
+    submit(sequencer, &mut machine, &time, term_start);
+    // Once an append has failed, only the outcomes of the others are left to wait for.
+    while !machine.is_broken() {
+        let now = || time.at(sequencer.clock.now());
+        let salt = || sequencer.clock.random();
+        while let Some(frame) = machine.close_batch(now(), salt) {
+            append(sequencer, &mut appends, term, frame);
+        }
+        let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(now()).0));
+        if let Some(panic) = machine.due_panic() {
+            let committed = sequencer.committed.read(World::clone);
+            let Some((containment, frame)) = machine.recover(committed, sequencer.node, now(), salt) else {
+                return halt(sequencer, machine, &panic).await;
+            };
+            let jobs = Vec::from_iter(containment.jobs.iter().map(ToString::to_string)).join(",");
+            let steps = Vec::from_iter(containment.steps.iter().map(|step| step.name())).join(",");
+            let rejected = containment.requests.len();
+            error!(panic, jobs, steps, rejected, "contained a bug in the rules; please report it");
+            append(sequencer, &mut appends, term, frame);
+        }
+        send_responses(sequencer, machine.take_responses());
         tokio::select! { biased;
             () = sequencer.stop.cancelled() => break,
             Some(outcome) = appends.next() => handle_outcome(sequencer, &mut machine, outcome, stall),
@@ -169,12 +190,28 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
             _ = degraded.wait_for(|degraded| *degraded), if appends.is_empty() => break,
         }
     }
+    send_responses(sequencer, machine.take_responses());
     while let Some(outcome) = appends.next().await {
         handle_outcome(sequencer, &mut machine, outcome, stall);
+        send_responses(sequencer, machine.take_responses());
     }
-    machine.fail_open_batch(CommandError::NoLeader);
-    send_responses(sequencer, &mut machine);
+    send_responses(sequencer, machine.abandon(&CommandError::NoLeader));
     debug!(node = %sequencer.node, term, "stopped sequencing");
+}
+
+/// Rejects all commands for [`HALT_PAUSE`], because no batch can be derived. The caller then tries again.
+async fn halt(sequencer: &mut Sequencer, machine: Guard<ReplyTo>, panic: &str) {
+    error!(panic, "cannot contain a bug in the rules; rejecting all writes");
+    sequencer.halt.set(true);
+    send_responses(sequencer, machine.abandon(&CommandError::Internal));
+    let until = Instant::now() + HALT_PAUSE;
+    loop {
+        tokio::select! { biased;
+            () = sequencer.stop.cancelled() => return,
+            () = tokio::time::sleep_until(until) => return,
+            Some(request) = sequencer.requests.recv() => request.reply.send(Err(CommandError::Internal)),
+        }
+    }
 }
 
 /// Starts the log clock for this term. If the local clock is far ahead of the log, a quorum must confirm it.
@@ -212,50 +249,37 @@ async fn clocks_agree(sequencer: &Sequencer) -> Option<bool> {
     (agree || responses.len() >= majority).then_some(agree)
 }
 
-/// Submits the term's first fact, which names the new leader and extends all deadlines.
-fn start_term(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, term: Term) {
+/// Returns the term's first fact, which names the new leader and extends all deadlines.
+fn term_start(sequencer: &Sequencer, world: &World, time: &LogClock, term: Term) -> Request {
     let wall = sequencer.clock.now();
-    let extend_ms = machine.head().deadline_extension(time.at(wall)).0;
+    let extend_ms = world.deadline_extension(time.at(wall)).0;
     let (response, _) = oneshot::channel();
     let fact = LeaderStarted { node: sequencer.node, term, wall, extend_ms };
-    submit(
-        sequencer,
-        machine,
-        time,
-        Request { command: Command::Fact(fact.into()), reply: ReplyTo::Channel(response) },
-    );
+    Request { command: Command::Fact(fact.into()), reply: ReplyTo::Channel(response) }
 }
 
-fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, request: Request) {
+fn submit(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, request: Request) {
     let salt = || sequencer.clock.random();
     let now = time.at(sequencer.clock.now());
-    machine.submit(request.command, request.reply, now, salt, sequencer.adapters);
+    machine.submit(request.command, request.reply, now, salt);
 }
 
-fn close_batch(
-    sequencer: &Sequencer,
-    machine: &mut Machine<ReplyTo>,
-    time: &LogClock,
-    appends: &mut Appends,
-    term: Term,
-) {
-    let now = || time.at(sequencer.clock.now());
-    while let Some(frame) = machine.close_batch(now(), || sequencer.clock.random(), sequencer.adapters) {
-        let append = sequencer.log.append(term, frame);
-        let since = Instant::now();
-        appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
-    }
+fn append(sequencer: &Sequencer, appends: &mut Appends, term: Term, frame: Vec<u8>) {
+    let append = sequencer.log.append(term, frame);
+    let since = Instant::now();
+    appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
 }
 
 fn handle_outcome(
     sequencer: &Sequencer,
-    machine: &mut Machine<ReplyTo>,
+    machine: &mut Guard<ReplyTo>,
     (outcome, took): (Appended, Duration),
     stall: &mut Stall,
 ) {
     match outcome {
         Appended::Committed { .. } => {
             stall.committed();
+            sequencer.halt.set(false);
             sequencer.metrics.commit.record(took);
             machine.committed();
         }
@@ -274,8 +298,8 @@ fn handle_outcome(
     }
 }
 
-fn send_responses(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>) {
-    for (reply, response) in machine.take_responses() {
+fn send_responses(sequencer: &Sequencer, responses: Vec<(ReplyTo, CommandResult)>) {
+    for (reply, response) in responses {
         let metrics = &sequencer.metrics;
         if response.is_ok() { &metrics.commands } else { &metrics.commands_rejected }.inc();
         reply.send(response);

@@ -3,6 +3,7 @@
 #[allow(dead_code, reason = "the in-memory log is shared with other test crates")]
 #[path = "../../../log/tests/support/memory.rs"]
 mod memory;
+mod rule_faults;
 
 use forge_event::*;
 use forge_hub::handle::committed::CommittedWorld;
@@ -36,6 +37,12 @@ async fn start_core() -> Core {
 
 /// Starts a core on a log that seals a segment every `segment_events` events.
 async fn start_core_with(segment_events: u64) -> (Core, Arc<MemoryLog>) {
+    let (log, committed) = found_log(segment_events).await;
+    (start_core_on(log.clone(), committed, Clock::system(), NodeResources::default()), log)
+}
+
+/// Returns a log with a cluster's first batch, and its state.
+async fn found_log(segment_events: u64) -> (Arc<MemoryLog>, Arc<CommittedWorld>) {
     let committed = Arc::new(CommittedWorld::default());
     let log = MemoryLog::sealing(committed.clone(), segment_events);
     let clock = Clock::system();
@@ -43,20 +50,23 @@ async fn start_core_with(segment_events: u64) -> (Core, Arc<MemoryLog>) {
     let first = first_batch(&first, clock.now(), clock.random(), &forge_adapters::Registry);
     let batch = first.expect("genesis is admitted");
     log.append(1, codec::encode_batch(&batch)).await;
+    (log, committed)
+}
+
+fn start_core_on(log: Arc<MemoryLog>, committed: Arc<CommittedWorld>, clock: Clock, resources: NodeResources) -> Core {
     let (_, inbox) = tokio::sync::mpsc::channel(1);
-    let core = core::start(CoreParts {
+    core::start(CoreParts {
         node: NodeId(1),
         identity: Arc::new(Identity::generate()),
-        log: log.clone(),
+        log,
         committed,
         clock,
         metrics: Arc::new(Metrics::default()),
         transport: Arc::new(NoPeers),
         inbox,
-        resources: NodeResources::default(),
+        resources,
         stop: CancellationToken::new(),
-    });
-    (core, log)
+    })
 }
 
 fn by(idempotency: Option<&str>, request: &str) -> Option<RequestOrigin> {
@@ -121,6 +131,38 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
     (agent, 1)
 }
 
+/// Delivers and signs the results of `count` shards of `null` jobs, as they are assigned.
+async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
+    let mut done = 0;
+    while done < count {
+        let leases: Vec<LeaseId> = until(hub, |w| {
+            let held: Vec<LeaseId> = w.scheduler.leases().iter().flat_map(|(_, grant)| grant.leases()).collect();
+            (!held.is_empty()).then_some(held)
+        })
+        .await;
+        let deliveries = leases
+            .iter()
+            .map(|lease| Delivery {
+                lease: *lease,
+                digest: Digest::of(b""),
+                bytes: 0,
+                inline: Some(vec![]),
+                checks: Checks { bits: 0 },
+            })
+            .collect();
+        let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("deliver results");
+        let outcomes: Vec<ResultOutcome> = delivered.recorded.iter().map(|r| r.outcome).collect();
+        assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
+        done += leases.len();
+        let (upto, head) = hub.read(|w| {
+            let chain = &w.aggregation.chains()[agent];
+            (chain.position(), chain.head)
+        });
+        let signed = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
+        fact(hub, None, signed).await.expect("sign results");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_disk_rejects_commands_immediately_until_space_is_freed() {
     let (core, log) = start_core_with(u64::MAX).await;
@@ -153,34 +195,7 @@ async fn job_runs_from_submission_to_result() {
     assert_eq!(other, Err(CommandError::Rejected(Rejection::IdempotencyKeyReuse { first: submitted })));
 
     let id = JobId::from_event(submitted);
-    let mut done = 0;
-    while done < 20 {
-        let leases: Vec<LeaseId> = until(hub, |w| {
-            let held: Vec<LeaseId> = w.scheduler.leases().iter().flat_map(|(_, grant)| grant.leases()).collect();
-            (!held.is_empty()).then_some(held)
-        })
-        .await;
-        let deliveries = leases
-            .iter()
-            .map(|lease| Delivery {
-                lease: *lease,
-                digest: Digest::of(b""),
-                bytes: 0,
-                inline: Some(vec![]),
-                checks: Checks { bits: 0 },
-            })
-            .collect();
-        let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("deliver results");
-        let outcomes: Vec<ResultOutcome> = delivered.recorded.iter().map(|r| r.outcome).collect();
-        assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
-        done += leases.len();
-        let (upto, head) = hub.read(|w| {
-            let chain = &w.aggregation.chains()[agent];
-            (chain.position(), chain.head)
-        });
-        let signed = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
-        fact(hub, None, signed).await.expect("sign results");
-    }
+    compute(hub, agent, epoch, 20).await;
     let (state, result) = until(hub, |w| {
         let job = w.jobs.get(id)?;
         job.state.is_final().then(|| (job.state, job.result.clone()))

@@ -179,6 +179,7 @@ events! {
     ResultsDoubted Decision "results.doubted" (job),
     TasksReused Fact "tasks.reused" boxed (job),
     SearchesLimited Fact(ClusterAdmin) "searches.limited",
+    RulesFaulted Fact "rules.faulted" boxed,
 }
 
 impl Event {

@@ -46,6 +46,8 @@ pub enum Failure {
     TaskTooLarge(ShardIndex, crate::Resources),
     /// A result had to be confirmed, but other agents could not reproduce it, and nothing settled who is right.
     Unconfirmed,
+    /// The job triggered a bug in the rules, which this `rules.faulted` event records.
+    Internal(crate::EventIndex),
 }
 
 crate::named! {
@@ -127,6 +129,7 @@ impl Failure {
             Failure::Effect(_, failure) => failure.code(),
             Failure::Permanent { last, .. } => last.code,
             Failure::Attempts { .. } | Failure::TooManyRecalls => FailureCode::AttemptsExhausted,
+            Failure::Internal(_) => FailureCode::Internal,
             Failure::Unconfirmed => FailureCode::Unconfirmed,
             Failure::ShardCrashed(_) => FailureCode::ShardCrashed,
             Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => FailureCode::TasksFailed,

@@ -91,6 +91,7 @@ failure_codes! {
         DeadlineExceeded = "deadline-exceeded": "The job did not finish before its deadline",
         DependencyDeleted = "dependency-deleted": "A dependency was deleted as the job was submitted",
         DependencyFailed = "dependency-failed": "A dependency did not succeed",
+        Internal = "internal": "The job triggered a bug in the hub's rules",
         Lost = "lost": "A task's agents crashed or disconnected",
         NoPrice = "no-price": "The price table has no entry for the job's kind",
         QuotaExceeded = "quota-exceeded": "A credit limit does not cover the work",

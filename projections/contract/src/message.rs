@@ -53,6 +53,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         }
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
         Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
+        Failure::Internal(fault) => format!("internal error: the job triggered a bug in the hub (event {fault})"),
         Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
 
         Failure::TaskTooLarge(task, needs) => {

@@ -21,6 +21,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::NodeLost(_)
         | Event::LogPruned(_)
         | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
+        Event::RulesFaulted(e) => super::faults::admit(world, e),
         Event::ClusterRecovered(e) => world.cluster.admit_recovery(e, world.batch.index, world.head.events),
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) | Event::KeyRevoked(_) => {

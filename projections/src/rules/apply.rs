@@ -8,6 +8,8 @@ use forge_event::*;
 
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
+    let job = job_of(now.index, event);
+    world.batch.current_job = job.or(world.batch.current_job);
     match event {
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now);
@@ -27,9 +29,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             }
             world.cluster.apply(event, now);
         }
+        Event::RulesFaulted(e) => super::faults::faulted(world, e),
         Event::StateRooted(e) => {
-            // A replica that has diverged must not carry on.
-            assert!(world.roots() == e.roots, "this replica's state differs from the one recorded at index {}", e.upto);
+            super::faults::assert_same_state(world, e);
             world.cluster.apply(event, now);
         }
 
@@ -168,7 +170,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     }
 
     // A result can arrive after its job has retired.
-    if let Some(job) = job_of(now.index, event).filter(|job| !world.jobs.may_be_retired(*job)) {
+    if let Some(job) = job.filter(|job| !world.jobs.may_be_retired(*job)) {
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);
         metering::refresh(world, job);

@@ -18,6 +18,8 @@ const ASSIGNED_SHARDS_MAX: u64 = 8192;
 const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 /// How soon a search that has seen only a sample of its candidates is repeated, if nothing else happens.
 const RESAMPLE_AFTER: DurationMs = DurationMs(250);
+/// How often an idle leader decides while a step is suspended.
+const POLL_INTERVAL: DurationMs = DurationMs(100);
 
 /// Collects the decisions of one batch.
 pub(super) struct Decider<'a> {
@@ -40,6 +42,19 @@ impl Decider<'_> {
         self.world.apply(None, &event, self.adapters);
         self.bytes += self.world.applied_len();
         self.decisions.push(event);
+    }
+
+    /// Names the job that the following code is about, so that a panic can be blamed on it. Call it at the top of every
+    /// loop over jobs. Emitting one of a job's events names that job too.
+    pub fn working_on(&mut self, job: JobId) {
+        self.world.working_on(job);
+    }
+
+    /// Runs a step that can wait, unless it is suspended because of a bug.
+    fn step(&mut self, step: Step, run: impl FnOnce(&mut Self)) {
+        if self.world.cluster.suspended_steps(self.world.at).all(|suspended| suspended != step) {
+            run(self);
+        }
     }
 
     /// Returns whether work that can wait has to be left for the next batch, and if so makes sure that there is one.
@@ -87,7 +102,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
         decisions: Vec::new(),
         bytes: 0,
     };
-    record_roots(d);
+    d.step(Step::StateDigests, record_roots);
 
     // Respond to the batch's facts.
     tasks::interruptions::refuse_preemptions(d);
@@ -106,44 +121,49 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     jobs::decide::failures(d);
 
     // Clean up what has timed out or lost its purpose.
-    results::decide::void_unsigned(d);
-    scheduling::revoke::overdue_leases(d);
-    tasks::rows::requeue_reruns(d);
-    tasks::cancel::cancel_requested(d);
-    tasks::rows::end_jobs(d);
-    tasks::attempts::readmit_due(d);
-    scheduling::revoke::leases_of_finished_jobs(d);
-    recall::requeue_recalled(d);
+    d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
+    d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
+    d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);
+    d.step(Step::TaskRetries, tasks::rows::requeue_reruns);
+    d.step(Step::TaskCancellation, tasks::cancel::cancel_requested);
+    d.step(Step::TaskFailures, tasks::rows::end_jobs);
+    d.step(Step::Readmission, tasks::attempts::readmit_due);
+    d.step(Step::LeaseCleanup, scheduling::revoke::leases_of_finished_jobs);
+    d.step(Step::Recalls, recall::requeue_recalled);
 
     // Move credits.
     jobs::decide::admissions(d);
+    d.step(Step::Funding, jobs::decide::fund_waiting);
     payments::pay(d, None);
-    metering::top_up_due(d);
+    d.step(Step::TopUps, metering::top_up_due);
     metering::settle(d);
     payments::forfeit_holdback(d);
-    payments::release_holdback(d);
-    agents::forget_expired(d);
+    d.step(Step::Holdback, payments::release_holdback);
+    d.step(Step::AgentExpiry, agents::forget_expired);
 
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
     tasks::interruptions::restore(d);
-    scheduling::serve::serve_queue(d, |d| {
-        assign::assign_spot_checks(d);
-        recall::requeue_recalled(d);
-        scheduling::stragglers::assign_speculative(d);
+    d.step(Step::Assignment, |d| {
+        scheduling::serve::serve_queue(d, |d| {
+            d.step(Step::SpotChecks, assign::assign_spot_checks);
+            d.step(Step::Recalls, recall::requeue_recalled);
+            d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
+        });
     });
     // A job's last untouched shard may have gone to an agent that is known to be slow.
-    scheduling::stragglers::assign_speculative(d);
-    scheduling::moves::move_unstarted_tasks(d);
+    d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
+    d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
     payments::forfeit_holdback(d);
 
     // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.batch.chosen.is_empty());
     spot_checks::open_chosen(d);
     // This follows the other steps, because any step may close a job's last spot check.
-    recall::compare_stages(d);
+    d.step(Step::Recalls, recall::compare_stages);
     // Any step may also fail a job. Its dependents have neither leases nor credits, so nothing has to follow this.
-    jobs::dependencies::fail_unmet(d);
-    jobs::retirement::retire_due(d);
+    d.step(Step::Dependencies, jobs::dependencies::fail_unmet);
+    jobs::retirement::retire_deleted(d);
+    d.step(Step::Retirement, jobs::retirement::retire_due);
 
     d.world.batch.wait_ends_at = d.wait_ends_at.get();
     d.world.batch.assert_settled();
@@ -161,6 +181,10 @@ fn record_roots(d: &mut Decider<'_>) {
 /// A rule that acts at a certain time has to be listed here, because this is what wakes an idle leader.
 pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     let World { at, cluster, jobs, scheduler, .. } = world;
+    // The work of a suspended step stays due, which would hide all later times.
+    if !world.batch.has_backlog && cluster.suspended_steps(*at).next().is_some() {
+        return Some(at.after(POLL_INTERVAL));
+    }
     if world.batch.has_backlog || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
         return Some(*at);
     }

@@ -114,6 +114,7 @@ pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
         *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
     }
     for (job, unpaid) in totals {
+        d.working_on(job);
         let amount = Escrow::of(d.world, job).map(|escrow| escrow.arrears(unpaid));
         hold(d, job, amount.unwrap_or_default());
     }
@@ -131,6 +132,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
     while let Some((_, job)) = d.world.scheduler.attempts().next_top_up().filter(|(due, _)| *due <= now)
         && !d.is_full()
     {
+        d.working_on(job);
         let amount = Escrow::of(d.world, job).expect("only open jobs are topped up").advance();
         hold(d, job, amount);
         let running = d
@@ -195,6 +197,7 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
 /// Their results must have been paid for.
 pub(super) fn settle(d: &mut Decider<'_>) {
     while let Some(id) = d.world.batch.metered.pop_first() {
+        d.working_on(id);
         let Some(escrow) = Escrow::of(d.world, id) else { continue };
         let job = &d.world.jobs[id];
         let project = job.project();

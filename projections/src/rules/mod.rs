@@ -16,6 +16,7 @@ mod blobs;
 mod consent;
 mod decide;
 mod deletion;
+mod faults;
 mod jobs;
 mod metering;
 mod payments;
@@ -205,6 +206,16 @@ impl World {
         self.batch.push(event, encoded);
         apply::apply(self, by, event, adapters);
         core::mem::take(&mut self.batch.metadata)
+    }
+
+    /// Notes that the rules are about to work on a job. Applying one of the job's events does so too.
+    pub fn working_on(&mut self, job: JobId) {
+        self.batch.current_job = Some(job);
+    }
+
+    /// Returns the job that the rules worked on last in this batch. Nothing else may be read after they have panicked.
+    pub fn current_job(&self) -> Option<JobId> {
+        self.batch.current_job
     }
 
     /// Returns the encoded size of the last applied event, in bytes.

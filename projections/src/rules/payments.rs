@@ -192,6 +192,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
         *metered = metered.saturating_add(unpaid.rate.num);
     }
     for ((job, provider, purpose, fixed_rate), (results, partners, metered)) in groups {
+        d.working_on(job);
         let count = results.iter().map(|paid| paid.shards.count()).sum();
         let escrow = || u64::try_from(d.world.ledger.balance(Account::JobEscrow(job))).unwrap_or(u64::MAX);
         let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered.min(escrow()), den: count });

@@ -66,14 +66,16 @@ pub struct EventMetadata {
     pub entries: Vec<Entry>,
 }
 
-/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`
-/// and `wait_ends_at`.
+/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`,
+/// `current_job` and `wait_ends_at`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchContext {
     salt: [u8; 32],
     /// The position of the current event.
     pub index: EventIndex,
     pub metadata: EventMetadata,
+    /// The job that the rules worked on last, which is the suspect if they panic. No rule reads it.
+    pub current_job: Option<JobId>,
     /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
     pub has_backlog: bool,
     /// When a search of the last batch wants to be repeated. Like `has_backlog`, it only wakes the leader.

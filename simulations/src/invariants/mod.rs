@@ -4,6 +4,7 @@ mod acknowledged_not_lost;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
 pub mod batch_is_reproducible;
+mod bugs_are_contained;
 mod chain_intact;
 mod charges_within_quote;
 mod credits_paid_once;
@@ -160,6 +161,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
+        Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

@@ -177,6 +177,9 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         ));
     }
     output::list(format, &cluster, &cluster.members, MEMBERS);
+    if let Some(problem) = cluster.rules.problem().filter(|_| format.is_table()) {
+        output::out(&format!("⚠ {problem}\n"));
+    }
     for member in cluster.members.iter().filter(|_| format.is_table()) {
         if let Some(problem) = member.files.as_ref().and_then(MemberFiles::problem) {
             output::out(&format!("⚠ {} {problem}\n", member.id));

@@ -57,6 +57,9 @@ pub async fn show(session: Session) -> PageResult {
     let main = html! {
         (page_header("Cluster", Some(details), actions))
         (stats.stats())
+        @if let Some(problem) = cluster.rules.problem() {
+            section #rules { h2 { "Internal error" } p { (problem) } }
+        }
         section #nodes {
             h2 { "Nodes" }
             @if cluster.leader.is_none() {

@@ -33,7 +33,7 @@ const CATEGORIES: [(&str, &str); 9] = [
     ),
     ("Agents", "agent.*"),
     ("Credits", "credit.*,credits.*"),
-    ("Cluster", "node.*,leader.started,log.pruned,prices.changed"),
+    ("Cluster", "node.*,leader.started,log.pruned,rules.faulted,prices.changed"),
 ];
 const COLUMNS: [(&str, &str); 5] =
     [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Subject", ""), ("Description", "")];

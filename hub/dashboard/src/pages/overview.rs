@@ -181,6 +181,7 @@ fn job_table<'j>(
 
 fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
     let mut issues = Vec::new();
+    issues.extend(cluster.rules.problem().map(|detail| issue("error", "Internal error", detail, "/cluster#rules")));
     if cluster.leader.is_none() {
         let detail = "Running shards continue, but new jobs are rejected until a majority of the nodes is reachable.";
         issues.push(issue("error", "No cluster leader", detail, "/cluster"));

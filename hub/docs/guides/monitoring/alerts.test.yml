@@ -211,3 +211,23 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{ labels: '{alertname="ForgeDiskSlow"}', value: 1 }]
+  - name: the state of the rules is contained
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_rules_state{instance="n1",state="contained"}', values: 0x4 1x40 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{ labels: '{alertname="ForgeRulesBug"}', value: 1 }]
+  - name: the state of the rules is halted
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_rules_state{instance="n1",state="halted"}', values: 0x4 1x40 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{ labels: '{alertname="ForgeRulesImpaired"}', value: 1 }]

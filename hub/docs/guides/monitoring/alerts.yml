@@ -88,6 +88,20 @@ groups:
             Free up or add disk space. The node rejects writes below 64 MiB.
             If blobs are filling the disk, cap them with `forge project quota` or move them to an object store.
 
+      - alert: ForgeRulesImpaired
+        expr: max by (job) (forge_rules_state{state=~"degraded|halted"}) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "A bug in the rules has suspended some decisions, or stopped all writes."
+          action: "`forge cluster status` shows the bug. Follow the operating guide's section on bugs in the rules."
+
+      - alert: ForgeRulesBug
+        expr: max by (job) (forge_rules_state{state="contained"}) > 0
+        labels: { severity: warn }
+        annotations:
+          summary: "A job or request has triggered a bug in the rules in the last 24 hours."
+          action: "Report the bug, with the output of `forge cluster status` and the leader's log output."
+
       - alert: ForgeFilesAtRisk
         expr: forge_files_degraded > 0 or (forge_blobs_missing > 0 and delta(forge_blobs_missing[5m]) >= 0)
         for: 15m

@@ -84,6 +84,7 @@ impl Peers {
             run: self.run,
             is_repairing: status.repairing,
             is_storage_degraded: status.storage_degraded,
+            is_halted: self.hub.is_halted(),
             blobs: self.hub.blob_health(),
             damaged_records: match self.hub.retired().condition() {
                 Condition::Intact => None,

@@ -74,6 +74,8 @@ pub struct NodeInfo {
     pub is_repairing: bool,
     /// Whether its disk is too full to store entries.
     pub is_storage_degraded: bool,
+    /// Whether the node is the leader, and rejects all writes because of a bug in the rules.
+    pub is_halted: bool,
     pub blobs: BlobHealth,
     /// What is wrong with its `jobs.redb`.
     pub damaged_records: Option<String>,

@@ -59,6 +59,7 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
     let is_needed = |id| status.members.iter().any(|m| m.node == id);
     let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || is_needed(*id));
     let members: Vec<Member> = listed.map(|(id, node)| view.member(id, node)).collect();
+    let is_halted = leader.and_then(|leader| request.rest.peers.info_of(leader)).is_some_and(|info| info.is_halted);
 
     Cluster {
         id: world.genesis.hex(),
@@ -72,6 +73,7 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
         changing: status.changing,
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
+        rules: crate::handle::rules_health(world, hub.clock().now(), is_halted),
         damage: damage(&request.rest, world, &status),
     }
 }

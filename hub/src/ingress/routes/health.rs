@@ -17,12 +17,13 @@ use std::collections::BTreeMap;
 /// Reports that the process is alive.
 #[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "health", responses((status = 200, description = "The process is alive", body = Health)), security(()))]
 pub async fn livez() -> Response {
-    response::json(StatusCode::OK, &Health { ok: true, checks: BTreeMap::new() })
+    response::json(StatusCode::OK, &Health { ok: true, checks: BTreeMap::new(), rules: None })
 }
 
 /// Reports whether the node is ready to serve requests.
 ///
-/// A node is ready if it knows the leader, has caught up, can write to its disk and is not shutting down.
+/// A node is ready if it knows the leader, has caught up, can write to its disk and is neither halted by a bug
+/// nor shutting down.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
     params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),
         ("role" = Option<String>, Query, description = "Report ready only on the leader")),
@@ -37,6 +38,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
         ("leader", leader.is_some()),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
         ("storage", !status.storage_degraded && hub.blob_health().error.is_none()),
+        ("not_halted", !hub.is_halted()),
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];
     match query.iter().find(|(name, _)| name == "role") {
@@ -47,7 +49,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let ok = checks.iter().all(|(_, passed)| *passed);
     let checks = checks.into_iter().map(|(name, passed)| (name.to_string(), passed)).collect();
     let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok(response::json(status, &Health { ok, checks }))
+    Ok(response::json(status, &Health { ok, checks, rules: Some(hub.rules_health().state) }))
 }
 
 /// Returns this node's metrics. Job, agent and credit metrics require an API key.

@@ -43,6 +43,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::ClusterRecovered(_)
         | Event::SegmentArchived(_)
         | Event::LogPruned(_)
+        | Event::RulesFaulted(_)
         | Event::ProjectCreated(_)
         | Event::ProjectChanged(_)
         | Event::KeyCreated(_)

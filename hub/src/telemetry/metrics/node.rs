@@ -3,6 +3,7 @@
 use super::readings::Readings;
 use crate::handle::BlobHealth;
 use crate::handle::Hub;
+use forge_api::cluster::RulesState;
 use forge_event::Digest;
 use forge_log::Status;
 use forge_projections::RULES_VERSION;
@@ -13,6 +14,7 @@ pub(super) struct NodeState<'a> {
     pub cluster: Digest,
     pub status: Status,
     pub has_leader: bool,
+    pub rules: RulesState,
     pub blobs: BlobHealth,
     pub has_damaged_records: bool,
     /// Index of the last applied event.
@@ -27,6 +29,7 @@ impl<'a> NodeState<'a> {
             status: hub.log().status(),
             blobs: hub.blob_health(),
             has_damaged_records: hub.retired().is_damaged(),
+            rules: hub.rules_health().state,
             has_leader: hub.working_leader().is_some(),
             applied: hub.read(|world| world.head.events),
             dir,
@@ -40,6 +43,9 @@ impl<'a> NodeState<'a> {
         let cluster = self.cluster.hex();
         let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
+        let help = "1 for the current state of the rules, which is `healthy` unless they have hit a bug";
+        let states = RulesState::ALL.map(|state| ([state.to_string()], f64::from(state == self.rules)));
+        all.add_by("forge_rules_state", help, ["state"], states);
         self.add_log(&mut all);
         self.add_files(&mut all);
         if let Some((free, used)) = self.dir.and_then(disk) {

@@ -30,6 +30,7 @@ fn sample(with_cluster: bool) -> String {
     let node = NodeState {
         blobs: Default::default(),
         has_damaged_records: false,
+        rules: forge_api::cluster::RulesState::Healthy,
         cluster: Digest::of(b"a cluster"),
         status: Status {
             node: NodeId(1),

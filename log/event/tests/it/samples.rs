@@ -90,6 +90,8 @@ pub fn events() -> Vec<Event> {
         NodeLost { node, term: 7 }.into(),
         ClusterRecovered { node, wall: Timestamp(9), incarnation: EventIndex(1_000_043) }.into(),
         SegmentArchived { node, first: EventIndex(1), last: EventIndex(65_540), digest: digest(5) }.into(),
+        RulesFaulted { node: NodeId(2), message: "overflow".into(), jobs: vec![JobId(1800)], steps: vec![Step::Moves] }
+            .into(),
         LogPruned { first: EventIndex(1), last: EventIndex(65_540), at: Timestamp(1_000), head: digest(6) }.into(),
         ProjectCreated { name: "ocean".into(), quota: Some(Credits(1)), weight: 3 }.into(),
         ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300) }.into(),

@@ -103,6 +103,11 @@ event_data! { |e, cx|
     ClusterRecovered "cluster.recovered" { node: String, wall: String, incarnation: EventIndex }
     SegmentArchived "segment.archived" { node: String, first: EventIndex, last: EventIndex, digest: Digest }
     LogPruned "log.pruned" { first: EventIndex, last: EventIndex, at: String, head: Digest }
+    RulesFaulted "rules.faulted" {
+        node: String, message: String,
+        jobs: Vec<String> = e.jobs.iter().map(ToString::to_string).collect(),
+        steps: Vec<String> = e.steps.iter().map(ToString::to_string).collect(),
+    }
     StateRooted "state.rooted" {
         upto: EventIndex,
         roots: BTreeMap<Part, Digest> = Part::ALL.into_iter().zip(e.roots.iter().copied()).collect(),

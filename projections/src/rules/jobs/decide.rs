@@ -10,6 +10,7 @@ use forge_event::*;
 /// Finishes the jobs whose result documents arrived in this batch.
 pub fn successes(d: &mut Decider<'_>) {
     for id in core::mem::take(&mut d.world.batch.reduced) {
+        d.working_on(id);
         let Some((job, result)) = d.world.jobs.open(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };
@@ -30,6 +31,7 @@ pub fn successes(d: &mut Decider<'_>) {
 
 pub fn cancellations(d: &mut Decider<'_>) {
     while let Some((_, JobCancelRequested { job, reason })) = d.world.batch.cancel_requests.front().cloned() {
+        d.working_on(job);
         if d.world.jobs.open(job).is_some() {
             d.emit(JobCancelled { job, reason });
             release_escrow(d, job);
@@ -39,14 +41,20 @@ pub fn cancellations(d: &mut Decider<'_>) {
     }
 }
 
-/// Fails the jobs whose effect failed or whose deadline has passed.
+/// Fails the jobs whose effect failed, or that triggered a bug in the rules.
 pub fn failures(d: &mut Decider<'_>) {
     for pending in d.world.batch.pending_failures.clone() {
+        d.working_on(pending.job);
         fail_unless_misled(d, pending.job, pending.failure);
     }
+}
+
+/// Fails the jobs whose deadline has passed.
+pub fn missed_deadlines(d: &mut Decider<'_>) {
     while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at)
         && !d.is_full()
     {
+        d.working_on(job);
         let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms().unwrap_or(0);
         fail(d, job, Failure::Deadline(DurationMs(limit_ms)));
     }
@@ -67,9 +75,10 @@ pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
     }
 }
 
-/// Funds the stages that were planned in this batch, and then waiting ones that their projects can now afford.
+/// Funds the stages that were planned in this batch.
 pub fn admissions(d: &mut Decider<'_>) {
     for id in core::mem::take(&mut d.world.batch.planned) {
+        d.working_on(id);
         let Some(job) = d.world.jobs.open(id) else { continue };
         if let Some(failure) = too_large_task(d.world, job, job.current_stage().1) {
             fail(d, id, failure);
@@ -82,10 +91,15 @@ pub fn admissions(d: &mut Decider<'_>) {
             Err(failure) => fail(d, id, failure),
         }
     }
+}
+
+/// Funds the waiting stages that their projects can now afford.
+pub fn fund_waiting(d: &mut Decider<'_>) {
     while let Some(project) = d.world.jobs.first_fundable_project()
         && !d.is_full()
     {
         let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
+        d.working_on(job);
         let amount = reservation(d.world, job).expect("a fundable project can afford its first unfunded job");
         fund(d, job, amount);
     }

@@ -24,12 +24,15 @@ pub fn refresh(world: &mut World, id: JobId) {
     }
 }
 
-/// Retires the settled jobs that are due. Those that do not fit into this batch still are, so they wake the leader again.
-pub fn retire_due(d: &mut Decider<'_>) {
-    // Deleted jobs cannot wait.
+/// Retires the jobs that this batch has deleted, which cannot wait.
+pub fn retire_deleted(d: &mut Decider<'_>) {
     while let Some(job) = d.world.batch.deleted.keys().next().copied() {
         d.emit(JobRetired { job });
     }
+}
+
+/// Retires the settled jobs that are due. Those that do not fit into this batch still are, so they wake the leader again.
+pub fn retire_due(d: &mut Decider<'_>) {
     for _ in 0..RETIRED_JOBS_MAX {
         match d.world.jobs.next_retirement() {
             Some((due, job)) if due <= d.world.at && !d.is_full() => d.emit(JobRetired { job }),
@@ -43,6 +46,7 @@ pub fn retired(world: &mut World, id: JobId) {
     let job = world.jobs.retire(id);
     let checks = world.verification.of_job(id);
     world.verification.remove_job(id);
+    world.cluster.forget_job(id);
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {

@@ -129,6 +129,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     let mut results = world.aggregation.chains_mut().sign(e);
     results.retain(|result| result.outcome.is_accepted());
     for paid in results.chunk_by(|a, b| a.accrual == b.accrual) {
+        world.working_on(paid[0].lease.job);
         if let Some(accrual) = paid[0].accrual {
             payments::hold_back(world, agent, accrual, paid.len() as u64);
             retirement::refresh(world, paid[0].lease.job);
@@ -156,6 +157,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     // Consecutive identical results are folded in one step.
     for group in work.chunk_by(|(a, a_bytes), (b, b_bytes)| a.lease.job == b.lease.job && a_bytes == b_bytes) {
         let job = group[0].0.lease.job;
+        world.working_on(job);
         let bytes = group[0].1;
         let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
         fold(world, job, agent, &shards, bytes, adapters);

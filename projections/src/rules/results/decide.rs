@@ -57,6 +57,7 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
             groups.entry((job, attempt, result.outcome == Outcome::Accepted)).or_default().insert(shard, accrual);
         }
         for ((job, attempt, is_requeued), accruals) in groups {
+            d.working_on(job);
             if is_requeued && d.world.jobs.open(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
                 requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);

@@ -17,6 +17,7 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
     }
     let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
     for (lease @ LeaseId { job, shard, .. }, holder) in unstarted {
+        d.working_on(job);
         let Some(target) = better_agent(d, lease, holder).filter(|_| d.may_assign()) else { continue };
         revoke::stop(d, holder, lease, RevokeReason::Moved);
         // The rest of the task's batch is back in the queue, and so is the task itself if the job is short of credits.

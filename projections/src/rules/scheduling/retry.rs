@@ -40,6 +40,7 @@ pub fn requeue_ended_leases(d: &mut Decider<'_>) {
 ///
 /// A task then fails alone, whereas a shard of a built-in kind fails its job.
 pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+    d.working_on(e.job);
     let resumed = resumable(d.world, &e);
     d.emit(e.clone());
     resumed.into_iter().for_each(|resumed| d.emit(resumed));

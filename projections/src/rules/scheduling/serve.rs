@@ -94,6 +94,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
         }
 
         let Place { job, part, .. } = next;
+        d.working_on(job);
         match offer(d, lane, job, part) {
             Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
             Offer::Leases { agent, shards, batch_size, attempt } => {

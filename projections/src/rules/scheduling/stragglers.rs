@@ -59,6 +59,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
         d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
     for (assigned, holder) in grants {
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
+            d.working_on(job);
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
             let Some(attempt) = last_attempt.checked_add(1).filter(|_| !unplaceable.contains(&demand)) else {
                 continue;

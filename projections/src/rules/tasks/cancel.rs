@@ -50,6 +50,7 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
     let mut jobs = Vec::from_iter(d.world.scheduler.cancellations().keys().map(|(job, _)| *job));
     jobs.dedup();
     for job in jobs {
+        d.working_on(job);
         for (agent, lease) in stoppable(d.world, job) {
             if !d.is_full() && d.world.jobs.open(job).is_some() {
                 revoke::stop(d, agent, lease, RevokeReason::Cancelled);

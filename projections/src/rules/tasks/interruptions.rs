@@ -137,6 +137,7 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
 /// This also applies to a paused job and to a draining agent, because nothing new starts.
 pub fn restore(d: &mut Decider<'_>) {
     for (agent, lease) in core::mem::take(&mut d.world.batch.returned) {
+        d.working_on(lease.job);
         if is_restorable(d.world, agent, lease) && !d.is_full() {
             assign(d, lease.job, agent, Runs::one(lease.shard), lease.attempt, Role::Work);
         }

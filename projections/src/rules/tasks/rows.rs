@@ -213,6 +213,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
     while let Some(id) = d.world.jobs.first_with_failed_tasks()
         && !d.is_full()
     {
+        d.working_on(id);
         let job = &d.world.jobs[id];
         let failed = job.task_counts().failed;
         let total = job.shard_count;

@@ -60,6 +60,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let mut busy_jobs = BTreeSet::new();
     let mut pending = Pending::default();
     for &(job, shard) in &ready {
+        d.working_on(job);
         if !d.may_assign() {
             break;
         }

@@ -128,6 +128,7 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
 /// Requeues recalled shards. A job gets the next portion once it has few unassigned runs left.
 pub fn requeue_recalled(d: &mut Decider<'_>) {
     for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
+        d.working_on(job);
         while !d.is_full()
             && d.world.scheduler.work(job).is_some_and(|work| work.untouched().run_count() < REQUEUED_RUNS_MAX)
             && let Some(recall) =
@@ -171,6 +172,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
 /// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new ones.
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
+        d.working_on(id);
         if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(d.world, id) || d.is_full()
         {
             continue;

@@ -20,6 +20,7 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].is_verifiable()).collect();
     let mut random = world.batch.random();
     for results in &by_job {
+        world.working_on(results[0].0.lease.job);
         let job = &world.jobs[results[0].0.lease.job];
         let stage = |result: &SignedResult| job.stage_number_of(result.lease.shard);
         for results in Vec::from_iter(results.chunk_by(|(a, _), (b, _)| stage(a) == stage(b))) {
@@ -27,6 +28,7 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
         }
     }
     for results in by_job {
+        world.working_on(results[0].0.lease.job);
         // This proves nothing by itself, because a rare honest result is implausible too.
         let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
         if let Some(found) = find_implausible(world, results, adapters).filter(is_new) {

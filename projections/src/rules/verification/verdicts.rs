@@ -76,6 +76,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 pub fn judge_answers(d: &mut Decider<'_>) {
     let mut confirmed = Vec::new();
     while let Some((job, shard)) = d.world.batch.answered.pop_front() {
+        d.working_on(job);
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
         match verdict(d.world, &check) {
             Verdict::Open => {}

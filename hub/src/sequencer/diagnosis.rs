@@ -1,0 +1,140 @@
+//! Finds the least that has to be given up to avoid a panic in the rules. Pure.
+//!
+//! The rules are deterministic and the state is cheap to copy, so this is done by experiment: give up more until a trial
+//! passes, then take back whatever turns out not to be needed.
+
+use forge_event::{JobId, RulesFaulted, Step};
+use std::collections::BTreeSet;
+
+/// If more requests than this trigger the bug, the untried ones are rejected too. This bounds the number of trials.
+const CULPRITS_MAX: usize = 16;
+
+/// What is given up to avoid a bug.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Containment {
+    /// The jobs to fail.
+    pub jobs: Vec<JobId>,
+    /// The decision steps to suspend.
+    pub steps: Vec<Step>,
+    /// The positions of the requests to reject.
+    pub requests: BTreeSet<usize>,
+}
+
+/// Where a trial panicked.
+#[derive(Clone, Copy, Debug)]
+pub struct Suspects {
+    /// The open job that the rules worked on last.
+    pub job: Option<JobId>,
+    /// The position of the request, or `None` if the panic needed no request.
+    pub request: Option<usize>,
+}
+
+/// Returns a containment with which `trial` passes, or `None` if there is none.
+///
+/// `trial` derives a batch that records the containment, and then one batch for each request that is not rejected.
+pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(), Suspects>) -> Option<Containment> {
+    // The second search is for a bug that is triggered by failing the job.
+    let mut containment =
+        [RulesFaulted::JOBS_MAX, 0].into_iter().find_map(|jobs_max| escalate(request_count, jobs_max, &trial))?;
+    // Steps are taken back first, because a suspended step affects every job.
+    for step in containment.steps.clone() {
+        let mut smaller = containment.clone();
+        smaller.steps.retain(|other| *other != step);
+        if trial(&smaller).is_ok() {
+            containment = smaller;
+        }
+    }
+    for job in containment.jobs.clone() {
+        let mut smaller = containment.clone();
+        smaller.jobs.retain(|other| *other != job);
+        if trial(&smaller).is_ok() {
+            containment = smaller;
+        }
+    }
+    Some(containment)
+}
+
+/// Gives up the suspected job, or else the request, or else every step that can wait, until `trial` passes.
+fn escalate(
+    request_count: usize,
+    jobs_max: usize,
+    trial: impl Fn(&Containment) -> Result<(), Suspects>,
+) -> Option<Containment> {
+    let mut containment = Containment::default();
+    while let Err(suspects) = trial(&containment) {
+        let Containment { jobs, steps, requests } = &mut containment;
+        if let Some(job) = suspects.job.filter(|job| jobs.len() < jobs_max && !jobs.contains(job)) {
+            jobs.push(job);
+        } else if let Some(request) = suspects.request {
+            let end = if requests.len() < CULPRITS_MAX { request + 1 } else { request_count };
+            requests.extend(request..end);
+        } else if steps.is_empty() {
+            steps.extend(Step::ALL);
+        } else {
+            return None;
+        }
+    }
+    Some(containment)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOB: JobId = JobId(7);
+
+    fn panics_if(is_triggered: bool, job: Option<JobId>, request: Option<usize>) -> Result<(), Suspects> {
+        if is_triggered { Err(Suspects { job, request }) } else { Ok(()) }
+    }
+
+    fn suspending(step: Step) -> Containment {
+        Containment { steps: vec![step], ..Containment::default() }
+    }
+
+    #[test]
+    fn wrongly_suspected_job_is_spared() {
+        let found = diagnose(0, |tried| panics_if(!tried.steps.contains(&Step::Holdback), Some(JOB), None));
+        assert_eq!(found, Some(suspending(Step::Holdback)));
+    }
+
+    #[test]
+    fn job_that_cannot_be_failed_suspends_its_step() {
+        let found = diagnose(0, |tried| {
+            panics_if(tried.jobs.contains(&JOB), Some(JOB), None)?;
+            panics_if(!tried.steps.contains(&Step::JobDeadlines), Some(JOB), None)
+        });
+        assert_eq!(found, Some(suspending(Step::JobDeadlines)));
+    }
+
+    #[test]
+    fn bug_in_the_cleanup_after_a_failed_job_suspends_only_the_cleanup() {
+        let found = diagnose(0, |tried| {
+            let step = if tried.jobs.contains(&JOB) { Step::LeaseCleanup } else { Step::Assignment };
+            panics_if(!tried.steps.contains(&step), Some(JOB), None)
+        });
+        assert_eq!(found, Some(Containment { jobs: vec![JOB], ..suspending(Step::LeaseCleanup) }));
+    }
+
+    #[test]
+    fn bug_that_any_suspension_avoids_is_blamed_on_the_timers() {
+        let found = diagnose(0, |tried| panics_if(tried.steps.is_empty(), None, None));
+        assert_eq!(found, Some(suspending(Step::Timers)));
+    }
+
+    #[test]
+    fn flood_of_bad_requests_takes_few_trials() {
+        let trial_count = std::cell::Cell::new(0);
+        let found = diagnose(1000, |tried| {
+            trial_count.update(|count| count + 1);
+            let culprit = (1..1000).find(|request| !tried.requests.contains(request));
+            panics_if(culprit.is_some(), None, culprit)
+        });
+        assert_eq!(found.map(|found| found.requests), Some((1..1000).collect()));
+        assert_eq!(trial_count.get(), CULPRITS_MAX + 2);
+    }
+
+    #[test]
+    fn unavoidable_bug_has_no_containment() {
+        assert_eq!(diagnose(3, |_| panics_if(true, Some(JOB), None)), None);
+    }
+}

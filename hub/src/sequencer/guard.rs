@@ -1,0 +1,263 @@
+//! Runs the sequencer's state machine, and replaces it when the rules panic. Pure.
+//!
+//! A panic leaves the speculative state half changed. The guard waits for the batches in flight, has the bug
+//! [diagnosed](super::diagnosis) on copies of the committed state, records the outcome as `rules.faulted`, and submits
+//! the discarded batch's requests again. It owns every request until that has a response, so a panic cannot lose one.
+
+use super::diagnosis::{Containment, Suspects, diagnose};
+use super::machine::Machine;
+use crate::handle::CommandResult;
+use forge_event::{Event, Fact, NodeId, RulesFaulted, Timestamp};
+use forge_projections::{Adapters, Command, CommandError, World};
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// After this many panics, a request gets a batch of its own, because the bug may need two requests in one batch. After
+/// one more, it is rejected.
+const PANICS_MAX: u8 = 2;
+
+/// A request that has no response yet.
+struct Pending<T> {
+    command: Command,
+    token: T,
+    /// How many batches with this request were discarded.
+    panic_count: u8,
+}
+
+/// A [`Machine`] that survives panics. `T` identifies a request and is returned with its response.
+pub struct Guard<T> {
+    /// The tokens of this machine are the keys of `submitted`. The record of a fault has none.
+    machine: Machine<Option<u64>>,
+    adapters: &'static dyn Adapters,
+    submitted: BTreeMap<u64, Pending<T>>,
+    next_key: u64,
+    /// The requests of a discarded batch that have to be submitted again, ahead of any new ones.
+    replays: VecDeque<Pending<T>>,
+    responses: Vec<(T, CommandResult)>,
+    /// The message of the panic that has made `machine` unusable.
+    panic: Option<String>,
+}
+
+/// Runs `work`, and returns the message of its panic as an error.
+fn catch<R>(work: impl FnOnce() -> R) -> Result<R, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|payload| {
+        let formatted = payload.downcast_ref::<String>().map(String::as_str);
+        let message = formatted.or(payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        forge_api::text::clean(message, RulesFaulted::MESSAGE_BYTES_MAX)
+    })
+}
+
+fn starts_term(command: &Command) -> bool {
+    matches!(command, Command::Fact(Fact { event: Event::LeaderStarted(_), .. }))
+}
+
+impl<T> Guard<T> {
+    /// Starts from a copy of the committed state, which must include every entry from earlier terms.
+    pub fn new(committed: World, adapters: &'static dyn Adapters) -> Self {
+        Guard {
+            machine: Machine::new(committed),
+            adapters,
+            submitted: BTreeMap::new(),
+            next_key: 0,
+            replays: VecDeque::new(),
+            responses: Vec::new(),
+            panic: None,
+        }
+    }
+
+    /// Calls the machine, unless it has panicked before. Returns `None` if it has panicked, now or earlier.
+    fn guarded<R>(&mut self, call: impl FnOnce(&mut Machine<Option<u64>>, &dyn Adapters) -> R) -> Option<R> {
+        if self.panic.is_some() {
+            return None;
+        }
+        catch(|| call(&mut self.machine, self.adapters)).map_err(|message| self.panic = Some(message)).ok()
+    }
+
+    /// Returns whether an append has failed. The guard must then be [abandoned](Guard::abandon).
+    pub fn is_broken(&self) -> bool {
+        self.machine.is_broken()
+    }
+
+    /// Returns the message of a panic once it is time to [recover](Guard::recover) from it.
+    pub fn due_panic(&self) -> Option<String> {
+        self.panic.clone().filter(|_| self.machine.in_flight() == 0)
+    }
+
+    /// Returns whether the open batch can accept another command.
+    pub fn has_room(&self) -> bool {
+        self.panic.is_none() && self.replays.is_empty() && self.machine.has_room()
+    }
+
+    /// See [`Machine::wake_at`].
+    pub fn wake_at(&mut self) -> Option<Timestamp> {
+        self.guarded(|machine, _| machine.wake_at())?
+    }
+
+    /// See [`Machine::submit`].
+    pub fn submit(&mut self, command: Command, token: T, now: Timestamp, salt: impl Fn() -> [u8; 32]) {
+        self.submit_pending(Pending { command, token, panic_count: 0 }, now, salt);
+    }
+
+    fn submit_pending(&mut self, pending: Pending<T>, now: Timestamp, salt: impl Fn() -> [u8; 32]) {
+        let key = self.next_key;
+        self.next_key += 1;
+        let command = pending.command.clone();
+        self.submitted.insert(key, pending);
+        self.guarded(|machine, adapters| machine.submit(command, Some(key), now, salt, adapters));
+    }
+
+    /// See [`Machine::close_batch`].
+    pub fn close_batch(&mut self, now: Timestamp, salt: impl Fn() -> [u8; 32]) -> Option<Vec<u8>> {
+        loop {
+            let has_replayed = self.replay(now, &salt);
+            let frame = self.guarded(|machine, adapters| machine.close_batch(now, &salt, adapters))?;
+            if frame.is_some() || !has_replayed {
+                return frame;
+            }
+        }
+    }
+
+    /// Submits one batch of discarded requests if nothing is in flight, and returns whether there were any.
+    fn replay(&mut self, now: Timestamp, salt: impl Fn() -> [u8; 32]) -> bool {
+        let count = self.replays.len();
+        while self.panic.is_none()
+            && self.machine.in_flight() == 0
+            && self.machine.has_room()
+            && let Some(pending) = self.replays.pop_front()
+        {
+            let is_isolated = pending.panic_count == PANICS_MAX;
+            self.submit_pending(pending, now, &salt);
+            if is_isolated {
+                break;
+            }
+        }
+        self.replays.len() < count
+    }
+
+    /// Replaces the machine after a panic, and returns the containment with the frame of the batch that records it.
+    ///
+    /// Returns `None` if nothing avoids the bug. The guard must then be [abandoned](Guard::abandon).
+    pub fn recover(
+        &mut self,
+        committed: World,
+        node: NodeId,
+        now: Timestamp,
+        salt: impl Fn() -> [u8; 32],
+    ) -> Option<(Containment, Vec<u8>)> {
+        self.collect_responses();
+        let (term_start, requests): (Vec<_>, Vec<_>) =
+            self.submitted.iter().partition(|(_, pending)| starts_term(&pending.command));
+        let keys: Vec<u64> = requests.iter().map(|(key, _)| **key).collect();
+        let incident = Incident {
+            committed,
+            adapters: self.adapters,
+            node,
+            message: self.panic.clone()?,
+            now,
+            salt: catch(salt).ok()?,
+            term_start: term_start.first().map(|(key, pending)| (**key, &pending.command)),
+            requests: requests.iter().map(|(_, pending)| &pending.command).collect(),
+        };
+        let containment = diagnose(keys.len(), |containment| incident.trial(containment))?;
+        let mut machine = Machine::new(incident.committed.clone());
+        let frame = catch(|| incident.record(&mut machine, &containment)).ok()??;
+        self.machine = machine;
+        self.panic = None;
+
+        for (position, key) in keys.iter().enumerate().rev() {
+            let mut pending = self.submitted.remove(key).expect("the request has no response yet");
+            pending.panic_count += 1;
+            if containment.requests.contains(&position) || pending.panic_count > PANICS_MAX {
+                self.responses.push((pending.token, Err(CommandError::Internal)));
+            } else {
+                self.replays.push_front(pending);
+            }
+        }
+        Some((containment, frame))
+    }
+
+    /// See [`Machine::committed`].
+    pub fn committed(&mut self) {
+        self.machine.committed();
+    }
+
+    /// See [`Machine::not_committed`].
+    pub fn not_committed(&mut self, error: CommandError) {
+        self.machine.not_committed(error);
+    }
+
+    fn collect_responses(&mut self) {
+        for (key, response) in self.machine.take_responses() {
+            if let Some(pending) = key.and_then(|key| self.submitted.remove(&key)) {
+                self.responses.push((pending.token, response));
+            }
+        }
+    }
+
+    /// Takes the responses that are ready to be sent.
+    pub fn take_responses(&mut self) -> Vec<(T, CommandResult)> {
+        self.collect_responses();
+        std::mem::take(&mut self.responses)
+    }
+
+    /// Returns all remaining responses, with `error` for the requests that were never appended. No batch may be in flight.
+    pub fn abandon(mut self, error: &CommandError) -> Vec<(T, CommandResult)> {
+        let mut responses = self.take_responses();
+        let unanswered = self.submitted.into_values().chain(self.replays);
+        responses.extend(unanswered.map(|pending| (pending.token, Err(error.clone()))));
+        responses
+    }
+}
+
+/// Everything that is needed to repeat a discarded batch.
+struct Incident<'a> {
+    committed: World,
+    adapters: &'a dyn Adapters,
+    node: NodeId,
+    message: String,
+    now: Timestamp,
+    salt: [u8; 32],
+    /// The term's first fact and its key, if it was discarded. It extends all deadlines, so no decision may precede it.
+    term_start: Option<(u64, &'a Command)>,
+    requests: Vec<&'a Command>,
+}
+
+impl Incident<'_> {
+    /// Derives the batch that records a containment, and returns its frame.
+    fn record(&self, machine: &mut Machine<Option<u64>>, containment: &Containment) -> Option<Vec<u8>> {
+        if let Some((key, command)) = self.term_start {
+            machine.submit(command.clone(), Some(key), self.now, || self.salt, self.adapters);
+        }
+        let Containment { jobs, steps, .. } = containment.clone();
+        let fault = RulesFaulted { node: self.node, message: self.message.clone(), jobs, steps };
+        self.derive(machine, Command::Fact(fault.into()))
+    }
+
+    fn derive(&self, machine: &mut Machine<Option<u64>>, command: Command) -> Option<Vec<u8>> {
+        machine.submit(command, None, self.now, || self.salt, self.adapters);
+        machine.close_batch(self.now, || self.salt, self.adapters)
+    }
+
+    /// Tries a containment on a copy of the state, with a separate batch for each request.
+    fn trial(&self, containment: &Containment) -> Result<(), Suspects> {
+        let mut machine = Machine::new(self.committed.clone());
+        let kept = (0..self.requests.len()).filter(|position| !containment.requests.contains(position));
+        for request in std::iter::once(None).chain(kept.map(Some)) {
+            let outcome = catch(|| {
+                let frame = match request {
+                    None => self.record(&mut machine, containment),
+                    Some(position) => self.derive(&mut machine, self.requests[position].clone()),
+                };
+                if frame.is_some() {
+                    machine.committed();
+                }
+                machine.wake_at()
+            });
+            if outcome.is_err() {
+                let job = machine.head().current_job().filter(|job| self.committed.jobs.open(*job).is_some());
+                return Err(Suspects { job, request });
+            }
+        }
+        Ok(())
+    }
+}

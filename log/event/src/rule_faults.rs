@@ -1,0 +1,52 @@
+//! The record of a bug in the rules, and of how the leader contained it.
+
+use crate::{JobId, NodeId};
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+crate::named! {
+    /// A decision step that can wait, and can therefore be suspended while it has a bug.
+    pub enum Step {
+        StateDigests = "state_digests",
+        JobDeadlines = "job_deadlines",
+        SignatureDeadlines = "signature_deadlines",
+        LeaseExpiry = "lease_expiry",
+        TaskRetries = "task_retries",
+        TaskCancellation = "task_cancellation",
+        TaskFailures = "task_failures",
+        Readmission = "readmission",
+        LeaseCleanup = "lease_cleanup",
+        Recalls = "recalls",
+        Funding = "funding",
+        TopUps = "top_ups",
+        Holdback = "holdback",
+        AgentExpiry = "agent_expiry",
+        Assignment = "assignment",
+        SpotChecks = "spot_checks",
+        Speculation = "speculation",
+        Moves = "moves",
+        Dependencies = "dependencies",
+        Retirement = "retirement",
+        /// Finding the time of the next decision. Suspending any other step suspends this one too.
+        Timers = "timers",
+    }
+}
+
+/// The rules panicked on the leader, which discarded the batch that it was deriving.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RulesFaulted {
+    pub node: NodeId,
+    /// The panic's message.
+    pub message: String,
+    /// The open jobs that trigger the bug. They fail in this batch.
+    pub jobs: Vec<JobId>,
+    /// The steps that are skipped for a while, because failing jobs does not avoid the bug.
+    pub steps: Vec<Step>,
+}
+
+impl RulesFaulted {
+    pub const MESSAGE_BYTES_MAX: usize = 1024;
+    /// A bug that more jobs trigger at once is not blamed on them.
+    pub const JOBS_MAX: usize = 16;
+}
