@@ -49,6 +49,7 @@ impl ProjectLoad {
             dependency_count: job.submitted.after.len() as u64,
             remaining_count: job.shard_count - job.accepted_count,
             started_count: job.started_count,
+            running_count: job.running_count(),
             accumulator_bytes: job.accumulator_bytes,
             expected_accumulator_bytes: if is_new { job.expected_accumulator_bytes } else { 0 },
         }
@@ -65,6 +66,7 @@ impl ProjectLoad {
             dependency_count,
             remaining_count,
             started_count,
+            running_count,
             accumulator_bytes,
             expected_accumulator_bytes
         );

@@ -42,6 +42,8 @@ pub struct ProjectLoad {
     pub remaining_count: u64,
     /// Sum of [`Job::started_count`], which the `shards` quota limits.
     pub started_count: u64,
+    /// Sum of [`Job::running_count`].
+    pub running_count: u64,
     /// Sum of [`Job::accumulator_bytes`].
     pub accumulator_bytes: u64,
     /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that are waiting only to be admitted.

@@ -209,15 +209,12 @@ pub(super) fn settle(d: &mut Decider<'_>) {
             continue;
         }
         // A task that ends frees credits, and so may one of another job.
-        let has_neighbours = || {
-            d.world.jobs.load(project).started_count > job.started_count
-                && d.world.jobs.of_project_from(project, JobId(0)).any(|other| d.world.jobs[other].running_count() > 0)
-        };
+        let has_neighbours = d.world.jobs.load(project).running_count > job.running_count();
         let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
         match escrow.top_up_for_one() {
             Ok(amount) => self::hold(d, id, amount),
             Err(_) if may_wait => {}
-            Err(Failure::Credits { limit, .. }) if !matches!(limit, CreditLimit::Job { .. }) && has_neighbours() => {}
+            Err(Failure::Credits { limit, .. }) if !matches!(limit, CreditLimit::Job { .. }) && has_neighbours => {}
             Err(failure) => fail(d, id, failure),
         }
     }
