@@ -29,24 +29,30 @@ def running(*arguments):
 
 
 @contextlib.contextmanager
-def agent(name, *invitation):
-    """Yields the process ID of an agent with two slots and a provider of its own."""
+def agent(name, *invitation, slots=2, options=()):
+    """Yields the process ID of an agent with a provider of its own. `options` go to `forge agent run`."""
     provider = forge("provider", "create", name, "-o", "id")
     forge("agent", "enrol", forge("agents", "invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
     forge("project", "allow", "demo", provider)
-    with running("agent", "run", "--data", name, "--slots", "2", "--allow-commands", "demo") as pid:
+    with running("agent", "run", "--data", name, "--slots", str(slots), "--allow-commands", "demo", *options) as pid:
         yield pid
+
+
+@contextlib.contextmanager
+def node():
+    """Changes to a new directory, and yields the process ID of a node without agents."""
+    with tempfile.TemporaryDirectory(prefix="forge-bench-") as directory, contextlib.chdir(directory):
+        os.environ["FORGE_CONFIG_DIR"] = os.path.abspath("config")
+        with running("dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", "hub") as pid:
+            yield pid
 
 
 @contextlib.contextmanager
 def cluster(has_anchor=True):
     """Changes to a new directory, and yields the process IDs of the node and of an anchor, or of two other agents."""
-    with tempfile.TemporaryDirectory(prefix="forge-bench-") as directory, contextlib.chdir(directory):
-        os.environ["FORGE_CONFIG_DIR"] = os.path.abspath("config")
-        hub = running("dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", "hub")
-        agents = [agent("agent", "--anchor")] if has_anchor else [agent("first"), agent("second")]
-        with contextlib.ExitStack() as stack:
-            yield tuple(map(stack.enter_context, [hub, *agents]))
+    agents = [agent("agent", "--anchor")] if has_anchor else [agent("first"), agent("second")]
+    with contextlib.ExitStack() as stack:
+        yield tuple(map(stack.enter_context, [node(), *agents]))
 
 
 def children(pid):
