@@ -99,6 +99,6 @@ fn decisions_have_no_text_but_a_clients_note() {
     assert_eq!(names, ["job.cancelled"]);
 
     let failures = TREE.sources.iter().find(|source| source.path == "log/event/src/failure.rs").expect("it exists");
-    // The import, a diagnostic's code and text, a note, a kind and a JSON pointer.
-    assert_eq!(words(&failures.shipped, "String").count(), 6, "give a failure values, not a message");
+    // The import, a diagnostic's text, a note, a kind and a JSON pointer.
+    assert_eq!(words(&failures.shipped, "String").count(), 5, "give a failure values, not a message");
 }
