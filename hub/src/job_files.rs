@@ -2,6 +2,7 @@
 
 use crate::bodies;
 use crate::handle::Hub;
+use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
@@ -90,7 +91,7 @@ impl FinishedJob {
             return Ok(());
         }
         if self.job.has_tasks() {
-            let tasks = bodies::tasks_of(&self.job);
+            let tasks = tasks_of(&self.job);
             return self.visit_outputs_of_tasks(hub, &tasks.ok_or_else(malformed)?, blobs, visit);
         }
         let document = document(self.job.result.as_ref().ok_or_else(malformed)?, blobs)?;
@@ -111,16 +112,17 @@ impl FinishedJob {
         blobs: &dyn Blobs,
         visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        if !tasks.has_outputs() {
+        if !tasks.has_outputs() && self.job.additions().is_none() {
             return Ok(());
         }
-        let mut visit_row = |task, result: &[u8]| -> Result<(), E> {
+        let mut visit_row = |tasks: &TaskList, task, result: &[u8]| -> Result<(), E> {
             blobs.ensure_wanted()?;
             let outputs = TaskResult::decode(result).unwrap_or_default().outputs.load(blobs)?;
             let paths = tasks.saved_paths(task, &tasks.values(task, blobs)?, &outputs);
             paths.into_iter().zip(outputs).try_for_each(|(path, output)| visit(TreeEntry { path, ..output }))
         };
         let scanned = hub.retired().scan(|reader| {
+            let plans = TaskPlans::new(self.id, &self.job, tasks, reader);
             let mut count = 0;
             for row in reader.rows(self.id, 0..u64::MAX, false)? {
                 let row = row?;
@@ -129,7 +131,7 @@ impl FinishedJob {
                 }
                 count += 1;
                 if let RowOutcome::Result(result) = &row.outcome
-                    && let Err(fault) = visit_row(row.task, result)
+                    && let Err(fault) = visit_row(&*plans.of(row.task)?, row.task, result)
                 {
                     return Ok(Err(fault));
                 }

@@ -2,11 +2,11 @@
 
 use crate::fields::{self, Request, formats, request};
 use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
-use forge_adapters::command::{TASKS_MAX, TaskOptions};
+use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Field, Presence, Type, list, optional};
 use forge_contract::FieldFault;
-use forge_event::limits::CANCELLED_TASKS_MAX;
+use forge_event::limits::{CANCELLED_TASKS_MAX, OPEN_JOB_TASKS_MAX};
 use forge_event::*;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -152,6 +152,11 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
 request! {
     /// Body of `POST /v1/jobs/{id}/tasks`.
     pub struct AddTasksRequest {
+        /// The number for the first of these tasks, which is the job's number of tasks so far.
+        first: u32 = required(Type::Integer(0..=OPEN_JOB_TASKS_MAX)),
+        /// A random string. Without one, two clients that add the same spec at the same number with the same API key
+        /// count as one client that has repeated its request.
+        nonce: Option<String> = optional(Type::String),
         /// A spec of the job's kind. It inherits the job's options, such as `time_limit` and `retries`, and cannot
         /// change them.
         spec: Value = required(Type::Variants),
@@ -185,7 +190,7 @@ request! {
     /// Body of `POST /v1/jobs/{id}/tasks/cancel`.
     pub struct CancelTasksRequest {
         /// The numbers of the tasks.
-        tasks: Vec<u32> = required(list(Type::Integer(0..=TASKS_MAX - 1), 1..=CANCELLED_TASKS_MAX as usize)),
+        tasks: Vec<u32> = required(list(Type::Integer(0..=OPEN_JOB_TASKS_MAX - 1), 1..=CANCELLED_TASKS_MAX as usize)),
     }
 }
 

@@ -221,6 +221,9 @@ impl From<Rejection> for Problem {
             Rejection::BadReference(faults, remedy) => Problem::fields(faults).with_remedies([remedy]),
             Rejection::NotFound(what) => Problem::not_found(what),
             Rejection::InvalidTransition { .. } => Problem::new(Code::InvalidTransition, detail),
+            Rejection::NotNextTask { next, .. } => Problem::new(Code::InvalidTransition, detail)
+                .with("next_task", next)
+                .with_fix(format!("repeat the request with `first` set to {next}")),
             Rejection::IdempotencyKeyReuse { first } => {
                 Problem::new(Code::IdempotencyKeyReuse, detail).with("first_index", first.0)
             }

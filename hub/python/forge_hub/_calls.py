@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import json
+import os
 import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.resources import files
@@ -20,7 +21,7 @@ from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._spool import SPOOLED_BYTES_MIN, Spool
 from ._transport import Transport
 from ._values import SINGLE_CALL_LABEL, PythonJob
-from .errors import ForgeError, InvalidRequestError
+from .errors import ConflictError, ForgeError, InvalidRequestError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,6 +32,8 @@ BATCH_SIZE_MAX = 1000
 ITEMS_MAX = 10_000_000
 NAME_CHARACTERS_MAX = 60
 SEARCHED_MAX = 64
+#: How often other clients may take an open job's next task number before an addition fails.
+CONFLICTS_MAX = 1000
 #: A process pool has no time limit, and this is the longest that the hub accepts.
 HOST_TIME_LIMIT = "30d"
 
@@ -248,29 +251,46 @@ class Sender:
         caller = self._caller
         batch_size = caller._batch_size if caller._batch_size is not None else 1 if self._folder else batch_size
 
-        def submission(spec: dict[str, Any]) -> dict[str, Any]:
+        def submit(spec: dict[str, Any]) -> Any:
             options = {"name": name} | caller._options | overrides
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
             # An argument has to succeed, even if `after_any` names it too.
             after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
-            return body | {"after": list({each["job"]: each for each in after}.values())}
+            body["after"] = list({each["job"]: each for each in after}.values())
+            return self._transport.json("POST", "/v1/jobs", body=body)
 
-        status = self._post("/v1/jobs", submission, name, script, items)
+        status = self._post(submit, name, script, items)
         job = PythonJob[Any](self._transport, status)
         job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
+        job._next_task = len(items)
         job._is_in_place = caller._host is not None
         job._imported, job._caller = self.imported, caller
         return job
 
     def add(self, job: PythonJob[Any], name: str, script: Script, items: Sequence[Item]) -> range:
         """Add calls to an open job, and return their numbers."""
-        env = {"env": self._caller._options.get("env")}
-        added = self._post(f"{job._path}/tasks", lambda spec: _options.place({"spec": spec}, env), name, script, items)
-        return range(added["first"], added["first"] + added["count"])
 
-    def _post(
-        self, path: str, body: Callable[[dict[str, Any]], Any], name: str, script: Script, items: Sequence[Item]
-    ) -> Any:
+        def append(spec: dict[str, Any]) -> Any:
+            body = _options.place({"spec": spec}, {"env": self._caller._options.get("env")})
+            body |= {"first": job._next_task, "nonce": os.urandom(16).hex()}
+            conflict_count = 0
+            while True:
+                try:
+                    return self._transport.json("POST", f"{job._path}/tasks", body=body)
+                except ConflictError as error:
+                    if "next_task" not in error.problem or conflict_count == CONFLICTS_MAX:
+                        raise
+                    body["first"] = error.problem["next_task"]
+                    conflict_count += 1
+
+        added = self._post(append, name, script, items)
+        tasks = range(added["first"], added["first"] + added["count"])
+        job._next_task = tasks.stop
+        return tasks
+
+    def _post(self, send: Callable[[dict[str, Any]], Any], name: str, script: Script, items: Sequence[Item]) -> Any:
+        """Upload what some calls need, and pass their spec to `send`."""
+
         def attempt() -> Any:
             head, definitions = self._head[1] if self._head else None, list(script.definitions)
             spec = self._shipper.calls(
@@ -282,7 +302,7 @@ class Sender:
                 has_initializer=self.has_initializer,
             )
             spec |= {"python": _environment.python_version(), "name": name}
-            return self._transport.json("POST", path, body=body(spec | self.environment() | self.fields))
+            return send(spec | self.environment() | self.fields)
 
         try:
             return attempt()

@@ -19,7 +19,6 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from . import _environment, _options
@@ -37,15 +36,11 @@ HORIZON_SECONDS = 0.2
 HORIZON_ROUND_TRIPS = 16
 RELEASED_AHEAD_MAX = 16_384
 NAMES_MAX = 64
-#: How long the hub may be out of reach. It recognises a repeated request for a day.
+#: How long the hub may be out of reach. It recognises a repeated submission for a day.
 OUTAGE_SECONDS_MAX = 20 * 3600
 #: How long the hub gets to close or cancel the job.
 FINISH_SECONDS = 5
 RESIZE_SECONDS = 10
-#: While a full job finishes next to its successor, they are polled round robin.
-ROUND_ROBIN_SECONDS = 0.02
-#: The limits that a second job would start again.
-_TOTALS = frozenset({"max_credits", "max_failures", "deadline"})
 
 #: The pools whose threads are running.
 _active: set[Pool] = set()
@@ -96,16 +91,6 @@ class _Call(NamedTuple):
         return [job for job in jobs if not job._status.get("ended_at")]
 
 
-@dataclass(eq=False)
-class _Open:
-    job: PythonJob[Any]
-    reader: Reader
-    watch: Watch
-    has_packages: bool
-    #: Those that have no outcome yet, by task.
-    futures: dict[int, Future[Any]] = field(default_factory=dict)
-
-
 class Pool:
     """Runs calls on at most `max_workers` workers, or else on all of the cluster.
 
@@ -126,8 +111,6 @@ class Pool:
         for name, fix in {"open": "its job is always open", "max_concurrency": "limit the number of workers"}.items():
             if name in caller._options:
                 raise TypeError(f"`{name}` does not apply to an executor; {fix}")
-        if caller._pin and caller._packages is None and _TOTALS & caller._options.keys():
-            caller._packages = []  # A job cannot begin to need packages, and this one has to last.
         self.caller, self._max_workers, self._is_for_joblib = caller, max_workers, is_for_joblib
         self.size, self._sized_at = max_workers or slots(caller), time.monotonic()
         #: Why no call can run any more.
@@ -146,13 +129,14 @@ class Pool:
         #: The calls whose arguments include jobs that may not have finished. An open job cannot gain dependencies.
         self._blocked: dict[Future[Any], _Call] = {}
         self._unblocked_at = 0.0
-        #: With the name of each one's function.
+        #: The futures of the released calls, each with the name of its function.
         self._running: dict[Future[Any], str] = {}
         self._finished_names: deque[str] = deque(maxlen=NAMES_MAX)
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
-        #: The last one is open. Any others are full, and still have calls.
-        self._jobs: list[_Open] = []
-        self._job_count = 0
+        #: The open job, which the first calls start.
+        self._job: PythonJob[Any] | None = None
+        #: The futures of the calls that the job has and that have no outcome yet, by task.
+        self._sent: dict[int, Future[Any]] = {}
         self._is_sending = self._is_closed = self._has_warned = False
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
@@ -293,12 +277,6 @@ class Pool:
         except BaseException as error:
             self.abort(error)
 
-    def _room(self) -> int:
-        """Return how many calls can be sent. The hub limits the workers of each job, but not those of two together."""
-        if self._max_workers and any(each.futures for each in self._jobs[:-1]):
-            return max(0, self._max_workers - sum(len(each.futures) for each in self._jobs))
-        return RELEASED_AHEAD_MAX
-
     def _send_all(self) -> None:
         try:
             for job in _options._list(self.caller._options.get("after", ())):
@@ -308,20 +286,21 @@ class Pool:
         except BaseException as error:
             self.abort(error)
         finally:
-            action, deadline = "cancel" if self.broken else "close", time.monotonic() + FINISH_SECONDS
-            for each in list(self._jobs):
+            action = "cancel" if self.broken else "close"
+            deadline = time.monotonic() + FINISH_SECONDS
+            if self._job is not None:
                 with contextlib.suppress(ForgeError, TimeoutError):
-                    self.caller._transport.request("POST", f"{each.job._path}/{action}", body={}, deadline=deadline)
+                    self.caller._transport.request("POST", f"{self._job._path}/{action}", body={}, deadline=deadline)
             _active.discard(self)
 
     def _send_next(self) -> bool:
         self._unblock()
         with self._lock:
-            if not (self._has_ended() or (self._unsent and self._room())):
+            if not (self._has_ended() or self._unsent):
                 self._lock.wait(HORIZON_SECONDS if self._blocked else None)
             if self._has_ended():
                 return False
-            alike = itertools.groupby(self._unsent[: self._room()], lambda call: (call.script, call.packed.jobs))
+            alike = itertools.groupby(self._unsent[:RELEASED_AHEAD_MAX], lambda call: (call.script, call.packed.jobs))
             calls = list(next(alike, (None, ()))[1])
             del self._unsent[: len(calls)]
         if not calls:
@@ -358,66 +337,52 @@ class Pool:
         self._unblocked_at = time.monotonic()
 
     def _send(self, calls: list[_Call]) -> None:
-        name, script, items = calls[0].name, calls[0].script, [call.packed for call in calls]
-        last, has_packages = self._jobs[-1] if self._jobs else None, "packages" in self.sender.environment()
-        if last and last.has_packages == has_packages:
+        name = calls[0].name
+        script = calls[0].script
+        items = [call.packed for call in calls]
+        if self._job is None:
+            self._job = self.sender.start(name, script, items, BATCH_SIZE, open=True, max_concurrency=self._max_workers)
+            tasks = range(len(items))
+        else:
             try:
-                tasks = self.sender.add(last.job, name, script, items)
+                tasks = self.sender.add(self._job, name, script, items)
             except (ConflictError, NotFoundError) as error:
-                if last.job.done():
-                    return self.abort(last.job._error() if last.job.state != "succeeded" else error)
-                if error.code != "invalid-transition" or _TOTALS & self.caller._options.keys():
+                if not self._job.done():
                     raise
-            else:
-                with self._lock:
-                    last.futures.update(zip(tasks, (call.future for call in calls), strict=True))
-                return
-        # The first job, or the successor of one that is full. Only its first call is sure to have a worker to spare.
+                return self.abort(self._job._error() if self._job.state != "succeeded" else error)
         with self._lock:
-            self._is_sending = False
-            self._lock.notify_all()
-            if last and (limit := self._max_workers):
-                self._lock.wait_for(lambda: self.broken or sum(len(each.futures) for each in self._jobs) < limit)
-                calls, items, self._unsent[:0] = calls[:1], items[:1], calls[1:]
-        seed = self.caller._options.get("seed", 0) + self._job_count
-        job = self.sender.start(
-            name, script, items, BATCH_SIZE, open=True, max_concurrency=self._max_workers, seed=seed
-        )
-        opened = _Open(
-            job, Reader(job), Watch(job.id, None, False), has_packages, dict(enumerate(call.future for call in calls))
-        )
+            self._sent.update(zip(tasks, (call.future for call in calls), strict=True))
+
+    def _wait_for_sent_calls(self) -> bool:
+        """Wait until a call is waiting for its outcome. Return False if the pool has ended instead."""
         with self._lock:
-            self._jobs, self._job_count = [*(each for each in self._jobs if each.futures), opened], self._job_count + 1
-        if last:
-            with contextlib.suppress(ForgeError):
-                last.job.close()
+            self._lock.wait_for(lambda: self._has_ended() or self._sent)
+            return not self._has_ended()
 
     def _read_all(self) -> None:
-        while True:
-            with self._lock:
-                self._lock.wait_for(lambda: self._has_ended() or any(each.futures for each in self._jobs))
-                if self._has_ended():
-                    return
-                busy = [each for each in self._jobs if each.futures]
-            for each in busy:
-                self._complete(self._read(each, REFRESH_SECONDS if busy == self._jobs[-1:] else ROUND_ROBIN_SECONDS))
+        if not self._wait_for_sent_calls():
+            return
+        assert self._job is not None
+        reader = Reader(self._job)
+        watch = Watch(self._job.id, None, False)
+        while self._wait_for_sent_calls():
+            if reader.has_ended:
+                raise reader.job_error or BrokenProcessPool(f"job {self._job.id} has ended")
+            self._complete(self._pair_with_futures(reader.read(watch, REFRESH_SECONDS)))
             if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
                 with contextlib.suppress(ForgeError):
                     self.size = slots(self.caller)
                 self._sized_at = time.monotonic()
 
-    def _read(self, source: _Open, wait: float) -> list[tuple[Future[Any], Outcome]]:
-        if source.reader.has_ended:
-            raise source.reader.job_error or BrokenProcessPool(f"job {source.job.id} has ended")
-        outcomes = source.reader.read(source.watch, wait)
+    def _pair_with_futures(self, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
         for _, error, has_failed in outcomes:
             if has_failed and getattr(error, "forge_is_fatal", False):
                 logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
                 raise error
         with self._lock:
             # A value can overtake the response that says which call it belongs to.
-            self._lock.wait_for(lambda: not self._is_sending or all(each.item in source.futures for each in outcomes))
-            return [(source.futures.pop(each.item), each) for each in outcomes if each.item in source.futures]
+            self._lock.wait_for(lambda: not self._is_sending or all(each.item in self._sent for each in outcomes))
+            return [(self._sent.pop(each.item), each) for each in outcomes if each.item in self._sent]
 
 
 def _settle(future: Future[Any], outcome: Outcome) -> None:

@@ -68,6 +68,8 @@ class PythonJob(TaskJob[T]):
         super().__init__(transport, status)
         self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
         self._known_count: int | None = None
+        #: The number of the next call to be added, unless another client has added some.
+        self._next_task: int = status["progress"]["planned"]
         #: Whether the job is known to belong to the project of the API key.
         self._is_own = False
         self._is_pool = self._is_read = self._is_in_place = False
@@ -206,6 +208,25 @@ class PythonJob(TaskJob[T]):
         self._is_own = True
 
 
+class _Seen:
+    """A set of item numbers that stores only its gaps, because an executor's job can go on for ever."""
+
+    def __init__(self) -> None:
+        self._end = 0
+        self._gaps: set[int] = set()
+
+    def add(self, item: int) -> None:
+        self._gaps.update(range(self._end, item))
+        self._gaps.discard(item)
+        self._end = max(self._end, item + 1)
+
+    def __contains__(self, item: int) -> bool:
+        return item < self._end and item not in self._gaps
+
+    def __len__(self) -> int:
+        return self._end - len(self._gaps)
+
+
 class Reader:
     """Reads the outcomes of a job's calls once, in order of completion.
 
@@ -221,9 +242,10 @@ class Reader:
         self.has_ended = False
         self.job_error: JobError | None = None
         self._page_token: str | None = None
-        self._seen: set[int] = set()
-        #: The kind of each failure, by item.
-        self._failed: dict[int, str] = {}
+        self._seen = _Seen()
+        self._failed_count = 0
+        #: The kind of the first failure.
+        self._first_failure = ""
         self._refreshed = time.monotonic()
         self._note = ""
 
@@ -237,9 +259,11 @@ class Reader:
         page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait, deadline=watch.deadline)
         outcomes = self._read_frames(memoryview(page.data), watch)
         for item, value, has_failed in outcomes:
+            if has_failed and item not in self._seen:
+                kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
+                self._first_failure = self._first_failure or kind
+                self._failed_count += 1
             self._seen.add(item)
-            if has_failed:
-                self._failed[item] = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
         if job._folder:
             job._save_in_place(job._folder, [item for item, _, has_failed in outcomes if not has_failed])
         if not (token := page.headers.get("Forge-Next-Page-Token")):
@@ -262,14 +286,14 @@ class Reader:
 
     def _describe(self) -> str:
         """Return what to say next to the progress bar."""
-        if self._failed:
-            return f"{len(self._failed):,} failed ({next(iter(self._failed.values()))})"
+        if self._failed_count:
+            return f"{self._failed_count:,} failed ({self._first_failure})"
         return "" if self.has_ended else self._note
 
     def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
         job = self._job
         count = job._count()
-        if len(self._seen) == count > 0 and not self._failed:
+        if len(self._seen) == count > 0 and not self._failed_count:
             # The hub records that a moment later, and a quick call should not have to wait for it.
             job._status["state"] = "succeeded"
         else:

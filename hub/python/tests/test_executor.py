@@ -22,12 +22,10 @@ from urllib3.exceptions import ProtocolError
 import forge_hub
 from forge_hub import (
     Client,
-    ConflictError,
     InvalidRequestError,
     JobCancelledError,
     LocalClient,
     UnpicklableError,
-    _calls,
     _transport,
 )
 
@@ -74,20 +72,10 @@ def test_cancelling_the_job_breaks_its_executor(hub: Client) -> None:
     assert [type(future.exception()) for future in futures] == [JobCancelledError] * 3
 
 
-def test_workers_are_limited_and_keep_their_state_when_a_job_is_full(
-    hub: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    add, numbers = _calls.Sender.add, itertools.count(1)
-
-    def add_or_refuse(*arguments: Any) -> range:
-        if next(numbers) % 3 == 0:
-            raise ConflictError("full", "invalid-transition")
-        return add(*arguments)
-
-    monkeypatch.setattr(_calls.Sender, "add", add_or_refuse)
-    with hub.executor(1, initializer=lambda: vars(sys).update(count=itertools.count()), name="full") as pool:
+def test_workers_are_limited_and_keep_their_state_across_additions(hub: Client) -> None:
+    with hub.executor(1, initializer=lambda: vars(sys).update(count=itertools.count()), name="counter") as pool:
         assert sorted(pool.map(lambda _: next(vars(sys)["count"]), range(40), buffersize=5)) == list(range(40))
-    assert len(jobs := hub.jobs(name="full")) > 1 and {job.wait().state for job in jobs} == {"succeeded"}
+    assert [job.wait().state for job in hub.jobs(name="counter")] == ["succeeded"]
 
 
 def test_executor_rides_out_an_outage_and_repeats_no_call(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:

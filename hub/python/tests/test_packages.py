@@ -80,6 +80,19 @@ def test_each_set_of_packages_gets_one_environment(offline: forge_hub.Client) ->
     assert newer[0][0] == "2.0"
 
 
+def test_executor_stays_in_its_job_when_its_calls_begin_to_need_packages(offline: forge_hub.Client) -> None:
+    def describe() -> tuple[str, str]:
+        import greeting
+
+        return os.environ["FORGE_JOB"], greeting.VERSION
+
+    with offline.executor(1) as pool:
+        job = pool.submit(os.getenv, "FORGE_JOB").result()
+        # The package is not installed here, so the client cannot discover it.
+        pool._pool.sender.fields["packages"] = ["greeting==1.0"]
+        assert pool.submit(describe).result() == (job, "1.0")
+
+
 def test_wheel_runs_only_in_the_sandbox_and_cannot_be_changed(offline: forge_hub.Client, index: Path) -> None:
     def tamper(_: object) -> None:
         import greeting

@@ -50,6 +50,11 @@ pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, ad
     let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
     let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
     body.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
+    if let (Some(metadata), Some(_)) = (&mut body.metadata, job.additions()) {
+        // The plans of finished additions are not in the state, so the adapter has not counted their tasks.
+        let counts = metadata.iter_mut().filter(|(name, _)| matches!(name.as_str(), "tasks" | "items"));
+        counts.for_each(|(_, count)| *count = job.shard_count.into());
+    }
     body.inputs = input_files(job, world);
     body.request = Some(submit::request_of(&job.submitted));
     body
@@ -83,7 +88,7 @@ pub fn remedies(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugg
     let Some(failure) = &job.error else { return Vec::new() };
     let failed = FailedJob {
         submitted: &job.submitted,
-        has_added_tasks: job.stages.iter().any(|stage| stage.added_spec.is_some()),
+        has_added_tasks: job.additions().is_some(),
         has_succeeded_tasks: job.task_counts().succeeded > 0,
         memory_bytes_of: &|shard| job.demand(shard).resources().memory_bytes,
     };

@@ -18,4 +18,4 @@ pub use explanation::explanation;
 pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, with_details};
 pub use project::{blob, key, project, project_retention, quota};
 pub use shard::shard;
-pub use task::{task, task_failure, task_remedies, tasks_of};
+pub use task::{task, task_failure, task_remedies};

@@ -21,8 +21,9 @@ pub fn shard(
 ) -> Option<Shard> {
     let mut attempts = history.of(id.shard);
     attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
-    let in_stage = |s: &forge_projections::jobs::Stage| s.shards.first <= id.shard && id.shard <= s.shards.last;
-    let stage = job.stages.iter().position(in_stage)?;
+    let planned = job.stage_or_first(id.shard)?.planned;
+    // Added tasks are shown as part of the only planned stage.
+    let stage = job.stages.iter().position(|stage| stage.planned == planned && stage.added.is_none()).unwrap_or(0);
     let work = world.scheduler.work(id.job);
     let retry = work.and_then(|w| w.wait(id.shard));
     let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());

@@ -1,12 +1,10 @@
 //! The tasks of `command` and `python` jobs.
 
-use forge_adapters::command::{self, Log, TaskList, TaskResult, TaskValue, Tasks};
-use forge_adapters::python;
+use forge_adapters::command::{Log, TaskList, TaskResult, TaskValue};
 use forge_api::remedy::{self, Suggestion};
 use forge_api::task::{Cause, Task, TaskFailure};
 use forge_event::Abandonment;
 use forge_projections::explain::message;
-use forge_projections::jobs::Job;
 use forge_projections::{RowOutcome, TaskRow};
 use serde_json::Value;
 
@@ -60,22 +58,4 @@ pub fn task_remedies(row: &TaskRow, cause: Cause) -> Vec<Suggestion> {
         RowOutcome::Abandoned(why) if !remedy::of_code(why.code()).is_empty() => remedy::of_code(why.code()),
         _ => remedy::of_cause(cause),
     }
-}
-
-/// Returns the tasks of a job, or `None` if it has not been planned or its kind has none.
-pub fn tasks_of(job: &Job) -> Option<TaskList> {
-    let plans = match job.submitted.kind.as_str() {
-        _ if job.stages.is_empty() => return None,
-        command::KIND => job
-            .stages
-            .iter()
-            .map(|stage| Tasks::of(stage.spec(&job.submitted), &stage.plan_body))
-            .collect::<Option<_>>()?,
-        python::KIND => {
-            let spec: python::Spec = serde_json::from_slice(&job.submitted.spec).ok()?;
-            vec![spec.tasks(job.shard_count).ok()?]
-        }
-        _ => return None,
-    };
-    Some(TaskList::new(plans, job.submitted.is_open))
 }

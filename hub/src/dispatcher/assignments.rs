@@ -30,7 +30,7 @@ const CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
 struct Job {
     submitted: Arc<JobSubmitted>,
     stage: Stage,
-    /// That of the stage.
+    /// The spec that the stage was planned from.
     spec: Arc<[u8]>,
     adapter: &'static dyn Adapter,
     has_tasks: bool,
@@ -48,6 +48,10 @@ impl JobCache {
         let hub = &dispatcher.hub;
         let is_first = !self.jobs.contains_key(&lease.job);
         let (job, plan, shard) = self.job(hub, lease)?;
+        if lease.shard > job.stage.shards.last {
+            // The task's addition has finished, so the lease has ended too.
+            return None;
+        }
         let mut resources = job.stage.demand_of(lease.shard).resources();
         let terms = |world: &World| {
             let work = world.scheduler.work(lease.job)?;
@@ -284,7 +288,7 @@ impl Job {
     fn read(hub: &Hub, lease: LeaseId) -> Option<Job> {
         hub.read(|world| {
             let job = world.jobs.get(lease.job)?;
-            let stage = job.stage_of(lease.shard)?;
+            let stage = job.stage_or_first(lease.shard)?;
             let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
             Some(Job {
                 submitted: job.submitted.clone(),

@@ -410,7 +410,7 @@ impl ApiRequest {
     ///
     /// # Errors
     /// 400 for a malformed Idempotency-Key.
-    fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
+    pub fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
         let idempotency = self.idempotency()?;
         // The values of `env` are not in the log, and the fingerprint must not help anyone to guess them.
@@ -430,7 +430,12 @@ impl ApiRequest {
     /// # Errors
     /// The leader's rejection, or a failure to reach it.
     pub async fn commit(&self, body: &Value, event: impl Into<Event>) -> Result<Committed, ApiError> {
-        let fact = Fact { origin: Some(self.origin(body)?), event: event.into() };
+        self.commit_as(self.origin(body)?, event).await
+    }
+
+    /// Like [`ApiRequest::commit`], with the origin to record.
+    pub async fn commit_as(&self, origin: RequestOrigin, event: impl Into<Event>) -> Result<Committed, ApiError> {
+        let fact = Fact { origin: Some(origin), event: event.into() };
         let committed = self.hub().command_until(self.deadline, Command::Fact(fact)).await?;
         // The event is committed either way, so a timeout here does not affect the response.
         self.hub().wait_applied(committed.index, self.at_most(MIN_INDEX_TIMEOUT)).await;

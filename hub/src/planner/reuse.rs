@@ -87,13 +87,15 @@ impl Comparison<'_> {
     fn load_earlier(&mut self, id: JobId) -> Result<(), Fault> {
         let mut plans = Vec::new();
         if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
-            self.context
-                .meter
-                .hold(job.stages.iter().map(|stage| Planned::memory_bytes(&stage.plan_body)).sum(), REUSE)?;
-            for stage in &job.stages {
-                let planned = load(self.context, id, &job, &stage.plan_body)?;
+            let mut next = job.stages.first().map(|stage| (stage.plan_body.clone(), stage.submitter));
+            while let Some((plan, submitter)) = next {
+                self.context.blobs.ensure_wanted()?;
+                self.context.meter.hold(Planned::memory_bytes(&plan), REUSE)?;
+                let planned = load(self.context, id, &job, &plan)?;
+                let addition = self.context.hub.retired().scan(|reader| reader.addition(id, planned.tasks.end));
+                next = addition.map_err(|error| unreadable(id, &error))?.map(|added| (added.plan_body, added.by.key));
                 // A comparison would let a colleague test guesses of the values.
-                let is_private = planned.has_variables() && stage.submitter != self.job.by.key;
+                let is_private = planned.has_variables() && submitter != self.job.by.key;
                 let change =
                     if is_private { Some((TaskChange::Unknown, None)) } else { self.new.shared_change(&planned) };
                 plans.push((planned, change));

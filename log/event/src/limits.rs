@@ -12,6 +12,8 @@ pub const SEGMENT_EVENTS: u64 = 65_536;
 pub const ATTEMPT_LOG_BYTES_MAX: usize = 4096;
 /// Maximum number of shards in a job, across all stages.
 pub const JOB_SHARDS_MAX: u64 = u32::MAX as u64;
+/// Maximum number of tasks that an open job can reach through additions. Beyond it, their seeds would repeat.
+pub const OPEN_JOB_TASKS_MAX: u64 = 1 << 31;
 /// Maximum number of checkpoints per attempt. Each must advance by at least 1/16 of the attempt's cells.
 pub const CHECKPOINT_STEPS_MAX: u64 = 16;
 /// Maximum number of slots of an agent, and of cores that a shard may require.

@@ -56,16 +56,18 @@ impl AttemptSalvaged {
     }
 }
 
-/// A client has added tasks to an open job. They are numbered on from its earlier ones.
+/// A client has added tasks to an open job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TasksAdded {
     pub job: JobId,
-    /// Canonical JSON, with the same options as the job's own spec.
-    pub spec: Vec<u8>,
-    /// The blobs that `spec` references.
-    pub inputs: Vec<Digest>,
+    /// The number of the first task, which identifies the addition. It must equal the job's number of tasks so far.
+    pub first: ShardIndex,
     pub count: u32,
-    /// The plan for `spec`, whose tasks count from 0.
+    /// A JSON object with the fields whose values differ from the job's spec. Usually those are only the items.
+    pub spec_patch: Vec<u8>,
+    /// The blobs that the patched spec references and the job does not have yet.
+    pub inputs: Vec<Digest>,
+    /// The plan for the patched spec, whose tasks count from 0.
     pub plan_body: Vec<u8>,
 }
 

@@ -37,6 +37,9 @@ pub enum Rejection {
     /// The object's state does not allow the request.
     #[error("cannot {asked}: {reason}")]
     InvalidTransition { asked: String, reason: String },
+    /// An addition to an open job does not start with the job's next task.
+    #[error("cannot add tasks: the job's next task is {next}, not {first}")]
+    NotNextTask { first: u32, next: u64 },
     /// The idempotency key was used for a different request.
     #[error("this Idempotency-Key was used for a different request (at index {first}); use a new key")]
     IdempotencyKeyReuse { first: EventIndex },

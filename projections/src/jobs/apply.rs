@@ -75,7 +75,7 @@ impl ProjectLoad {
 
 impl Jobs {
     /// Changes a job, and keeps its project's load in step.
-    fn update(&mut self, id: JobId, change: impl FnOnce(&mut Job)) {
+    pub(super) fn update(&mut self, id: JobId, change: impl FnOnce(&mut Job)) {
         let job = self.jobs.get_mut(&id).expect("events refer only to existing jobs");
         let old = ProjectLoad::of(job);
         change(job);
@@ -232,19 +232,11 @@ impl Jobs {
         self.row_count + 1 - e.tasks.len() as u64
     }
 
-    pub(crate) fn add_tasks(&mut self, id: JobId, stage: Stage) {
-        self.update(id, |job| {
-            job.shard_count += stage.shards.count();
-            job.stages.push(stage);
-        });
-    }
-
-    /// Changes the demand of a job's tasks, which all of its stages share.
-    fn change_demand(&mut self, id: JobId, change: impl FnOnce(&mut Demand)) {
-        let stages = &mut self.job_mut(id).stages;
-        let mut demand = stages[0].demand.clone();
-        change(Arc::make_mut(&mut demand));
-        stages.iter_mut().for_each(|stage| stage.demand = demand.clone());
+    /// Changes the demand of all of a job's tasks.
+    fn change_demand(&mut self, id: JobId, change: impl Fn(&mut Demand)) {
+        for stage in &mut self.job_mut(id).stages {
+            change(Arc::make_mut(&mut stage.demand));
+        }
     }
 
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
@@ -366,6 +358,7 @@ impl Jobs {
     pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
         let job = self.job_mut(row.job);
         let count = row.batch.count();
+        job.finish_added_tasks(row.batch);
         job.folded_count += count;
         let counts = &mut job.tasks_mut().counts;
         match row.outcome {
@@ -481,7 +474,9 @@ impl Jobs {
 
     /// Removes and returns a settled job.
     pub(crate) fn retire(&mut self, id: JobId) -> Job {
-        let job = self.jobs.remove(&id).expect("events refer only to existing jobs");
+        let mut job = self.jobs.remove(&id).expect("events refer only to existing jobs");
+        // A job that was stopped may still have additions whose tasks never finished.
+        job.stages.retain(|stage| stage.added.is_none());
         let was_settled = job.ended_at.is_some_and(|at| self.settled.remove(&(at, id)).is_some());
         assert!(was_settled, "only a settled job can retire");
         self.by_project.remove(&(job.project(), id));

@@ -1,6 +1,6 @@
 //! What sets a job of tasks apart from a job of a built-in kind.
 
-use super::TaskTimes;
+use super::{AdditionSummary, TaskTimes};
 use crate::adapter::{ExecutionPolicy, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -26,6 +26,8 @@ pub struct Tasks {
     pub policy: TaskPolicy,
     /// Whether the job was submitted as open, and has not been closed.
     pub accepts_more: bool,
+    /// Set once tasks have been added.
+    pub additions: Option<Arc<AdditionSummary>>,
     /// Whether the job has tasks to start, but its escrow does not cover the next one.
     pub is_starved: bool,
     pub times: TaskTimes,
@@ -50,6 +52,7 @@ impl Execution {
             Some(policy) => Execution::Tasks(Tasks {
                 policy,
                 accepts_more: is_open,
+                additions: None,
                 is_starved: false,
                 times: TaskTimes::default(),
                 counts: TaskCounts::default(),

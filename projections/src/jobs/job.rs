@@ -1,6 +1,6 @@
 //! The record of one job.
 
-use super::{Execution, TaskCounts, TaskTimes, Tasks};
+use super::{AddedStage, Execution, TaskCounts, TaskTimes, Tasks};
 use crate::adapter::{Accumulator, Adapter, Adapters, Reducer, Reliance, TaskNeeds};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
@@ -36,8 +36,8 @@ pub struct Stage {
     pub demand: Arc<Demand>,
     /// Where its tasks differ from that.
     pub needs: Arc<TaskNeeds>,
-    /// The spec of tasks that were added to an open job.
-    pub added_spec: Option<Arc<[u8]>>,
+    /// Set if the stage consists of tasks that were added to an open job.
+    pub added: Option<AddedStage>,
     /// The API key that submitted the job, or added these tasks.
     pub submitter: Option<KeyId>,
 }
@@ -45,7 +45,7 @@ pub struct Stage {
 impl Stage {
     /// Returns the spec that the stage was planned from.
     pub fn spec<'a>(&'a self, job: &'a JobSubmitted) -> &'a [u8] {
-        self.added_spec.as_deref().unwrap_or(&job.spec)
+        self.added.as_ref().map_or(&job.spec, |added| &added.spec)
     }
 
     /// Returns what the first attempt at one of its shards demands.
@@ -128,6 +128,7 @@ pub struct Job {
     pub awaited: Arc<[JobId]>,
     /// Whether [`EffectId::List`] has yet to read its manifest.
     pub needs_listing: bool,
+    /// The planned stages, followed by the additions that have unfinished tasks.
     pub stages: Vec<Stage>,
     pub running: Option<RunningEffect>,
     /// The version of the price table at submission, which applies to all stages.
@@ -326,8 +327,9 @@ impl Job {
         (0..).zip(&self.stages).filter(|(_, stage)| !stage.discarded)
     }
 
+    /// Returns a shard's stage, or `None` if the shard has not been planned or belongs to an addition that has finished.
     pub fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
-        self.stages.get(usize::from(self.stage_number_of(shard)))
+        self.stages.get(usize::from(self.stage_number_of(shard))).filter(|stage| stage.shards.first <= shard)
     }
 
     /// Returns what a shard demands of its agent.
@@ -335,7 +337,7 @@ impl Job {
     /// # Panics
     /// If the shard has not been planned.
     pub fn demand(&self, shard: ShardIndex) -> Cow<'_, Demand> {
-        self.stage_of(shard).expect("the shard has been planned").demand_of(shard)
+        self.stage_or_first(shard).expect("the shard has been planned").demand_of(shard)
     }
 
     /// Returns whether a shard's result has to come from an anchor, or be confirmed by another provider.
@@ -362,7 +364,7 @@ impl Job {
     /// Returns how long a shard may run, if it is metered and has been planned.
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
         let metering = self.tasks()?.policy.metering;
-        let stage = self.stage_of(shard)?;
+        let stage = self.stage_or_first(shard)?;
         Some(
             stage
                 .needs
@@ -385,6 +387,8 @@ impl Job {
     }
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.
+    ///
+    /// The number of an addition is only its current position in `stages`, so it must not be stored.
     pub(crate) fn stage_number_of(&self, shard: ShardIndex) -> u16 {
         self.stages.partition_point(|stage| stage.shards.last < shard) as u16
     }

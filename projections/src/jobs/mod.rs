@@ -1,5 +1,6 @@
 //! The job registry: jobs, their stages, and the effects (planning and reduction) that the hub has to run for them.
 
+mod additions;
 mod apply;
 mod dependencies;
 mod execution;
@@ -7,6 +8,7 @@ mod job;
 mod rows;
 mod task_times;
 
+pub use additions::{AddedStage, Addition, AdditionSummary, patched_spec, spec_patch};
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
 pub use execution::{Execution, TaskCounts, Tasks};

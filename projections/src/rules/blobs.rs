@@ -47,7 +47,7 @@ impl World {
     ) -> Option<UploadLimit> {
         let assigned = self.upload_grant(agent, lease)?;
         let job = &self.jobs[lease.job];
-        let stage = job.stage_of(lease.shard)?;
+        let stage = job.stage_or_first(lease.shard)?;
         let limit = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version)?.shard_uploads(
             stage.spec(&job.submitted),
             &stage.plan_body,
@@ -109,9 +109,37 @@ pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     missing.map_or(Ok(()), |digest| Err(Rejection::not_found(format!("blob {digest}"))))
 }
 
+/// Has a job hold further blobs that its project has.
+pub(super) fn hold_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
+    let project = world.jobs[job].project();
+    for digest in digests {
+        note_if_added(world, job, *digest);
+        world.tenants.blobs_mut().hold_inputs(project, job, &[*digest]);
+    }
+    move_added_to_disk(world, job);
+}
+
+/// Notes a blob that a job is about to hold, if it is for an addition.
+fn note_if_added(world: &mut World, id: JobId, digest: Digest) {
+    let job = &world.jobs[id];
+    if job.require_room_for_tasks().is_ok() {
+        world.tenants.blobs_mut().note_added(job.project(), id, digest);
+    }
+}
+
+/// Moves the records of all but the latest blobs of a job's additions from the state to the projection on disk.
+fn move_added_to_disk(world: &mut World, job: JobId) {
+    let project = world.jobs[job].project();
+    let now = world.now();
+    while let Some((digest, evicted)) = world.tenants.blobs_mut().evict_added(project, job, now) {
+        let blob = TaskBlob { digest, bytes: evicted.bytes, job, recorded: now.index, is_private: evicted.is_private };
+        world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
+    }
+}
+
 pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
     let project = world.jobs[e.job].project();
-    world.tenants.blobs_mut().hold_inputs(project, e.job, &e.digests);
+    hold_inputs(world, e.job, &e.digests);
     if e.is_complete {
         world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
         world.jobs.finish_listing(e.job);
@@ -136,15 +164,22 @@ pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
     let now = world.now();
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
+    let Some((_, lease)) = e.uploader else {
+        let is_output = e.name.is_some() || has_tasks;
+        let Some(job) = e.job else { return world.tenants.blobs_mut().record(e, is_output, now) };
+        note_if_added(world, job, e.digest);
+        world.tenants.blobs_mut().record(e, is_output, now);
+        return move_added_to_disk(world, job);
+    };
     let blobs = world.tenants.blobs_mut();
-    let Some((_, lease)) = e.uploader else { return blobs.record(e, e.name.is_some() || has_tasks, now) };
     let assigned = assigned.expect("admitted with this lease");
     let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e);
     if !has_tasks {
         blobs.record(e, false, now);
     } else if is_new {
         blobs.record_of_task(e.project, lease.job, e.bytes);
-        let blob = TaskBlob { digest: e.digest, bytes: e.bytes, job: lease.job, recorded: now.index };
+        let blob =
+            TaskBlob { digest: e.digest, bytes: e.bytes, job: lease.job, recorded: now.index, is_private: false };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
 }

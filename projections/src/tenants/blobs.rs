@@ -8,12 +8,14 @@
 //! * A job that succeeded holds its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote, and those of the job that it reuses.
 //!
-//! What tasks upload is only counted here; see [`TaskBlobs`].
+//! What tasks upload is only counted here; see [`TaskBlobs`]. The same goes for all but the latest blobs of the
+//! additions to an open job.
 
 use super::TaskBlobs;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
+use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -21,6 +23,8 @@ use serde::{Deserialize, Serialize};
 
 /// How long an implicit upload waits for a job to use it.
 pub const UNCLAIMED_TIME_MAX: DurationMs = DurationMs(86_400_000);
+/// How many blobs of a job's additions stay in this index, where clients can see that they need not upload them again.
+const ADDED_BLOBS_MAX: usize = 256;
 
 /// One project's record of a blob.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -85,6 +89,8 @@ pub struct Blobs {
     /// Those of them that are only implicit.
     unclaimed: CowMap<(Timestamp, (ProjectId, Digest)), ()>,
     of_tasks: TaskBlobs,
+    /// The blobs that each open job holds here for its additions, oldest first.
+    added: CowMap<JobId, VecDeque<Digest>>,
     /// Open jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
     /// The sizes of the blobs that each running attempt has uploaded, whether or not they were new.
@@ -93,7 +99,7 @@ pub struct Blobs {
     removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, unlisted, uploads, upload_totals; removed_count });
+impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, uploads, upload_totals; removed_count });
 
 impl Blobs {
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
@@ -269,6 +275,25 @@ impl Blobs {
         }
     }
 
+    /// Notes that a job is about to hold a blob for an addition.
+    pub(crate) fn note_added(&mut self, project: ProjectId, job: JobId, digest: Digest) {
+        if !self.is_held_by(project, &digest, job) {
+            self.added.get_or_default(job).push_back(digest);
+        }
+    }
+
+    /// If a job holds too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
+    ///
+    /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob).
+    pub(crate) fn evict_added(&mut self, project: ProjectId, job: JobId, now: Now) -> Option<(Digest, Blob)> {
+        let digest = self.added.get_mut(&job).filter(|added| added.len() > ADDED_BLOBS_MAX)?.pop_front()?;
+        let evicted = self.get(project, &digest).expect("a blob exists while it is held").clone();
+        self.record_of_task(project, job, evicted.bytes);
+        self.remove_holder(project, digest, job);
+        self.update(project, digest, |blob| blob.used_at = now.at);
+        Some((digest, evicted))
+    }
+
     /// Makes the outputs of the finished job `from` outputs of an open job as well.
     pub(crate) fn share_outputs(&mut self, project: ProjectId, from: JobId, job: JobId) {
         self.of_tasks.share(from, job);
@@ -284,6 +309,7 @@ impl Blobs {
     /// Releases what a job holds when it finishes, except implicit uploads, and its outputs if it `keeps_outputs`.
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, keeps_outputs: bool, at: Timestamp) {
         self.forget_all_uploads(job);
+        self.added.remove(&job);
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.held_by(project, job) {
             let is_kept =

@@ -1,7 +1,7 @@
 //! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of tasks.
 
 use super::World;
-use crate::jobs::{EndedAttempt, Job, TaskRow};
+use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};
 use crate::verification::JobChecks;
 use alloc::sync::Arc;
 use forge_event::*;
@@ -17,14 +17,18 @@ pub struct RetiredJob {
     pub checks: JobChecks,
 }
 
-/// A blob that a task has uploaded. It exists while [`TaskBlobs`](crate::tenants::TaskBlobs) has its job as a source.
+/// A blob that a task has uploaded, or that an addition has brought along.
+///
+/// It exists while [`TaskBlobs`](crate::tenants::TaskBlobs) has its job as a source.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskBlob {
     pub digest: Digest,
     pub bytes: u64,
     pub job: JobId,
-    /// The `blob.recorded` event.
+    /// The event that created this record.
     pub recorded: EventIndex,
+    /// Whether only the job's own tasks may read the blob. See [`BlobRecorded::is_private`].
+    pub is_private: bool,
 }
 
 /// A change to the projection of retired jobs.
@@ -34,6 +38,7 @@ pub enum RetiredChange {
     /// Adds rows of one job, in the order of [`TaskRow::sequence`].
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
+    AddAddition(Arc<Addition>),
     /// Removes a checkpoint that is no longer needed.
     RemoveBlob(JobId, Digest),
     /// Adds or replaces the record of an attempt.

@@ -181,7 +181,9 @@ impl Client {
 
     /// Sends a request to random nodes with the same idempotency key until the outcome is known.
     async fn send(&mut self, name: &str, event: &Event) -> Response {
-        let origin = origin(name);
+        let mut origin = origin(name);
+        // An addition is identified by its first task instead.
+        origin.idempotency.take_if(|_| matches!(event, Event::TasksAdded(_)));
         let mut tries = 0;
         loop {
             tries += 1;

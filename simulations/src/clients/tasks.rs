@@ -5,6 +5,7 @@ use super::{Client, Response, submission};
 use forge_adapters::python::{Python, Source};
 use forge_event::*;
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
+use forge_projections::jobs::spec_patch;
 use serde_json::{Value, json};
 
 const JOB_COUNT: u64 = 5;
@@ -21,6 +22,10 @@ impl Client {
             for step in 0..3 {
                 tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
                 let Some((job, spec)) = jobs.get(self.rng.below(number + 1) as usize) else { continue };
+                if spec.get("items").is_some() && self.rng.chance(600) {
+                    self.add_tasks(&format!("add {number}.{step}"), *job, spec).await;
+                    continue;
+                }
                 let change = self.change(*job, spec);
                 self.send(&format!("tasks {number}.{step}"), &change).await;
             }
@@ -80,6 +85,28 @@ impl Client {
         (job, spec)
     }
 
+    /// Adds calls to a job, and then sends a copy of that request and a rival for the same task numbers.
+    async fn add_tasks(&mut self, name: &str, job: JobId, spec: &Value) {
+        let Some(known) = self.read_job(job).await else { return };
+        let mut spec = spec.clone();
+        spec["items"] = json!(items(self.rng.between(1, 40)));
+        let JobSubmitted { spec, inputs, .. } = submission("python", &spec, None);
+        let plan = Python.plan_with_files(&spec, Vec::new(), &NoBlobs).expect("the items are inline");
+        let event = Event::from(TasksAdded {
+            job,
+            first: known.shard_count as u32,
+            count: plan.shard_count as u32,
+            spec_patch: spec_patch(&known.submitted.spec, &spec),
+            inputs,
+            plan_body: plan.body,
+        });
+        for name in [name, name, &format!("{name} rival")] {
+            if let Response::Done(_) = self.send(name, &event).await {
+                self.trace.count_workload("addition acknowledged");
+            }
+        }
+    }
+
     fn change(&mut self, job: JobId, spec: &Value) -> Event {
         let is_python = spec.get("items").is_some();
         match self.rng.below(12) {
@@ -87,13 +114,6 @@ impl Client {
             1..=3 => {
                 let first = self.rng.below(if is_python { 36 } else { 2 }) as u32;
                 TasksCancelRequested { job, tasks: Runs::span(first, first + self.rng.below(4) as u32) }.into()
-            }
-            4..=8 if is_python => {
-                let mut spec = spec.clone();
-                spec["items"] = json!(items(self.rng.between(1, 40)));
-                let JobSubmitted { spec, inputs, .. } = submission("python", &spec, None);
-                let plan = Python.plan_with_files(&spec, Vec::new(), &NoBlobs).expect("the items are inline");
-                TasksAdded { job, spec, inputs, count: plan.shard_count as u32, plan_body: plan.body }.into()
             }
             _ => JobChanged { job, changes: vec![JobChange::Priority(self.rng.below(10) as u8)], reason: None }.into(),
         }

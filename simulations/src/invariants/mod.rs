@@ -1,6 +1,7 @@
 //! The invariants, one per file. Failures are reported under the file's name.
 
 mod acknowledged_not_lost;
+mod additions_leave_the_state;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
 pub mod batch_is_reproducible;
@@ -129,6 +130,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
+        Box::new(additions_leave_the_state::AdditionsLeaveTheState::default()),
         Box::new(arguments_are_complete::ArgumentsAreComplete::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
         Box::new(dependencies_are_met::DependenciesAreMet::default()),

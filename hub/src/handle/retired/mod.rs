@@ -95,6 +95,9 @@ fn row_bytes(change: &RetiredChange) -> usize {
     if let RetiredChange::AddAttempt(attempt) = change {
         return size_of_val(&**attempt) + attempt.result.as_ref().map_or(0, |result| result.len());
     }
+    if let RetiredChange::AddAddition(addition) = change {
+        return size_of_val(&**addition) + addition.spec_patch.len() + addition.plan_body.len();
+    }
     let RetiredChange::AddRows(rows) = change else { return 0 };
     let heap_bytes = |row: &TaskRow| match &row.outcome {
         RowOutcome::Cancelled => 0,

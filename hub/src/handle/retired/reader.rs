@@ -3,11 +3,11 @@
 
 use super::damage::Alarm;
 use super::tables::{
-    ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SEQUENCE, BY_SWEEP, CLASSES, ClassKey, JOBS, ROWS,
-    SOURCES, Sums, corrupt, decode, failure, listed_row, sources_of,
+    ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SEQUENCE, BY_SWEEP, CLASSES, ClassKey, JOBS,
+    ROWS, SOURCES, Sums, corrupt, decode, failure, listed_row, sources_of,
 };
 use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
-use forge_projections::jobs::JobState;
+use forge_projections::jobs::{Addition, JobState};
 use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow, World};
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use std::collections::BTreeMap;
@@ -121,6 +121,15 @@ impl Reader {
             listed_row(&table, (key.value().0, task.value()))
         });
         Ok(rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row)))
+    }
+
+    /// Returns the addition that a task belongs to, or `None` if no such task has been added to the job.
+    pub fn addition(&self, job: JobId, task: ShardIndex) -> io::Result<Option<Addition>> {
+        let table = self.transaction.open_table(ADDITIONS).map_err(failure)?;
+        let found = table.get(floor(&table, job.0, task.into())?).map_err(failure)?;
+        let addition =
+            found.map(|bytes| decode::<Addition>(bytes.value())).inspect(self.alarm.watcher()).transpose()?;
+        Ok(addition.filter(|addition| task <= addition.tasks.last))
     }
 
     /// Returns the latest of a task's ended attempts that `is_wanted`. The attempt that finished it has a row instead.

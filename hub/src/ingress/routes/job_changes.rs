@@ -124,7 +124,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        if known.stages.iter().any(|stage| stage.added_spec.is_some()) {
+        if known.additions().is_some() {
             let reason =
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());

@@ -91,7 +91,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(convergence::show))
         .routes(routes!(events::of_job))
         .routes(routes!(events::all))
-        .routes(routes!(tasks::list, tasks::changes::add))
+        .routes(routes!(tasks::list, tasks::additions::add))
         .routes(routes!(tasks::summary))
         .routes(routes!(tasks::show))
         .routes(routes!(tasks::files::download))

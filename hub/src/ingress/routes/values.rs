@@ -1,12 +1,12 @@
 //! Constraints on path and query parameters, for the OpenAPI document.
 
 use forge_adapters::Registry;
-use forge_adapters::command::TASKS_MAX;
 use forge_api::ledger::PayoutState;
 use forge_api::page;
 use forge_api::project::KeyState;
 use forge_api::shard::ShardState;
 use forge_api::task::{Cause, TaskState};
+use forge_event::limits::OPEN_JOB_TASKS_MAX;
 use forge_event::{Event, TrustLevel};
 use forge_projections::Adapters;
 use forge_projections::agents::{AgentState, EnrolmentState};
@@ -72,7 +72,7 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
     let resource = path.split('/').nth(2).unwrap_or_default();
     Some(match (name, resource) {
         ("digest", _) => json!({"pattern": DIGEST}),
-        ("n", "jobs") => numbers(0, TASKS_MAX - 1),
+        ("n", "jobs") => numbers(0, OPEN_JOB_TASKS_MAX - 1),
         ("index" | "n", _) => numbers(1, u64::MAX),
         ("id", "shards") => json!({"pattern": r"^j(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,8})$"}),
         ("id", "cluster") => id('n'),

@@ -35,6 +35,8 @@ impl Owner {
         match self {
             _ if blob.recorded.0 > world.head.events => false,
             Owner::Cluster => blobs.project(blob.job).is_some(),
+            Owner::TasksOf(_, job) if blob.is_private => blob.job == job && blobs.is_held_by(job, job),
+            _ if blob.is_private => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
             Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
             Owner::TasksOf(_, job) => {

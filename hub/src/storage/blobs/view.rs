@@ -284,7 +284,7 @@ impl Blobs for View<'_> {
         };
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        if !self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, &digest, job)) {
+        if Owner::Job(project, job).bytes_of(&self.store.hub, &digest).map_err(unreadable)?.is_none() {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };
             self.retry(async || self.store.record(None, blob.clone()).await).map_err(|e| unwritable(&e))?;
         }

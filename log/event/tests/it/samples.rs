@@ -237,7 +237,15 @@ pub fn events() -> Vec<Event> {
         AgentExcluded { job, agent, until: Timestamp(1_795_428_963_221) }.into(),
         AgentReadmitted { job, agent }.into(),
         LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),
-        TasksAdded { job, spec: b"{}".into(), inputs: vec![Digest::of(b"table")], count: 3, plan_body: vec![7] }.into(),
+        TasksAdded {
+            job,
+            first: 4,
+            spec_patch: b"{}".into(),
+            inputs: vec![Digest::of(b"table")],
+            count: 3,
+            plan_body: vec![7],
+        }
+        .into(),
         SearchesLimited { limit: 2 }.into(),
         TasksCancelRequested { job, tasks: Runs::span(2, 4) }.into(),
         TasksReused {

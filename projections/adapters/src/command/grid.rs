@@ -3,6 +3,7 @@
 //! A spec is checked against its tables and input files for every task, in time linear in the lengths of the axes
 //! and in the number of paths of its task inputs.
 
+use super::Parameter;
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
 use super::manifest::InputFile;
 use super::needs::{self, NEEDS_BYTES_MAX, Need};
@@ -10,7 +11,7 @@ use super::pattern::{OutputTemplate, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::Table;
 use super::task_input::{TaskInput, TaskPath};
-use super::tasks::{Extent, Layout, Parameter, coordinates, number, task_seed};
+use super::tasks::{Extent, Layout, coordinates, number, task_seed};
 use super::template::{Source, Template, Unknown, Values};
 use crate::faults::{Faults, excerpt, suggestion};
 use crate::results::format::grouped;

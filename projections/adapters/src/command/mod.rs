@@ -30,7 +30,7 @@ pub mod variables;
 pub mod verify;
 
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
-pub use forge_contract::adapter::{EntryKind, Slice, TreeEntry};
+pub use forge_contract::adapter::{EntryKind, Parameter, Slice, TreeEntry};
 pub use grid::Grid;
 pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
@@ -47,7 +47,7 @@ pub use task_result::{
     EarlierCalls, FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of,
 };
 pub(crate) use tasks::task_seed;
-pub use tasks::{Parameter, Tasks, number};
+pub use tasks::{Tasks, number};
 pub use template::Unknown;
 pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
 
@@ -216,6 +216,10 @@ impl TaskAdapter for Command {
 
     fn needs(&self, plan: &[u8]) -> TaskNeeds {
         tasks::Layout::of(plan).needs
+    }
+
+    fn parameters(&self, plan: &[u8]) -> Vec<Parameter> {
+        tasks::Layout::of(plan).parameters
     }
 
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {

@@ -9,17 +9,9 @@ use crate::faults::excerpt;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_contract::adapter::{Blobs, Fault, SpecFault, TaskNeeds};
+use forge_contract::adapter::{Blobs, Fault, Parameter, SpecFault, TaskNeeds};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
-
-/// A parameter of a job.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Parameter {
-    pub name: String,
-    /// Whether every value that is not blank is a [`number`].
-    pub is_numeric: bool,
-}
 
 /// Reads a parameter's value as a finite number.
 pub fn number(value: &str) -> Option<f64> {

@@ -2,9 +2,11 @@
 //! own.
 
 use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, TaskNeeds, TreeEntry};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, JobId, ShardIndex};
+use serde::{Deserialize, Serialize};
 
 /// A kind whose results are kept as a table, with a row for each task.
 pub trait TaskAdapter: Adapter {
@@ -41,12 +43,25 @@ pub trait TaskAdapter: Adapter {
         TaskNeeds::default()
     }
 
+    /// Returns the parameters that the client has given the tasks of a plan.
+    fn parameters(&self, _plan: &[u8]) -> Vec<Parameter> {
+        Vec::new()
+    }
+
     /// Splits a result that has passed [`Adapter::check_result`] into the outcomes of the tasks that the attempt
     /// started, in order. There is at least one.
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome>;
 
     /// Returns the result document of a job whose tasks have all succeeded.
     fn document(&self, task_count: u64) -> Vec<u8>;
+}
+
+/// A parameter of a job's tasks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Parameter {
+    pub name: String,
+    /// Whether every value that is not blank is a finite number.
+    pub is_numeric: bool,
 }
 
 /// How a task's program ended.

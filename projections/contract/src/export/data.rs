@@ -249,7 +249,9 @@ event_data! { |e, cx|
         agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
     }
     TasksAdded "tasks.added" {
-        count: u32, spec: Value = serde_json::from_slice(&e.spec).unwrap_or_default(), plan_body: String = hex(&e.plan_body),
+        first: ShardIndex, count: u32,
+        spec_patch: Value = serde_json::from_slice(&e.spec_patch).unwrap_or_default(),
+        plan_body: String = hex(&e.plan_body),
     }
     TasksCancelRequested "tasks.cancel_requested" { tasks: Runs }
     TasksReused "tasks.reused" {

@@ -76,7 +76,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     )
 }
 
-pub fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
+fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
     ensure(spec.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too-large-inline", "the spec exceeds 64 KiB")
     })?;

@@ -74,7 +74,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         discarded: false,
         accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
         needs: adapter.tasks().map_or_else(built_in, |tasks| tasks.needs(&e.plan_body)).into(),
-        added_spec: None,
+        added: None,
         submitter: job.by.key,
         reliance,
         checks_percent: if has_only_anchors {

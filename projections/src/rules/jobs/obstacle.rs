@@ -160,7 +160,7 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
 /// Rejects a job that no known agent could run, unless it may wait.
 ///
 /// A cluster that knows of no agent's capabilities accepts any job that needs no consent.
-pub(super) fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
+pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
     let workers = world.scheduler.workers();
     if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || workers.any_meets(demand) {
         return Ok(());

@@ -1,85 +1,147 @@
-//! Open jobs, to which a client adds tasks while they run. Each addition is a stage that starts at once.
+//! Open jobs, to which clients add tasks while they run.
+//!
+//! An addition names its first task, and is admitted only if that is the job's next one. A repeated or concurrent request
+//! can therefore never add tasks twice, although the state remembers no request.
 
-use crate::adapter::Adapters;
-use crate::jobs::{Job, Stage};
+use crate::adapter::{Adapters, TaskAdapter};
+use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spec};
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::jobs::admit::{check_spec, open_job};
-use crate::rules::jobs::obstacle::too_large_task;
-use crate::world::World;
+use crate::rules::blobs;
+use crate::rules::jobs::admit::open_job;
+use crate::rules::jobs::obstacle::{check_schedulable, too_large_task};
+use crate::world::{RetiredChange, World};
 use alloc::format;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::limits::{INLINE_BYTES_MAX, OPEN_JOB_TASKS_MAX};
+use forge_event::{Digest, Failure, RequestOrigin, Run, TasksAdded};
 
-/// Maximum number of additions to a job, of their tasks, and of the bytes in their specs and plans.
-const ADDITIONS_MAX: usize = 4096;
-const TASKS_MAX: u64 = 10_000_000;
-const ADDED_BYTES_MAX: usize = 16 << 20;
+const ACTION: &str = "add tasks";
+/// Maximum number of a job's unfinished additions. It keeps the positions of their stages within a `u16`.
+const UNFINISHED_MAX: usize = 4096;
+/// Maximum size of the specs and plans of a job's unfinished additions.
+const UNFINISHED_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of different parameters over all tasks of a job.
+const PARAMETERS_MAX: usize = 256;
 
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) -> Admitted {
-    const ACTION: &str = "add tasks";
     let job = open_job(world, by, e.job, ACTION)?;
-    let reject = |reason: &str| Rejection::invalid_transition(ACTION, reason);
+    ensure(u64::from(e.first) == job.shard_count, || Rejection::NotNextTask { first: e.first, next: job.shard_count })?;
     job.require_room_for_tasks()?;
-    // A task's agent can read all that its job holds.
-    let blobs = world.tenants.blobs();
-    let project = job.project();
-    let is_private = |digest| blobs.get(project, &digest).is_some_and(|blob| blob.is_private);
-    let is_shared = job.stages.iter().any(|stage| stage.submitter != by.and_then(|by| by.key));
-    let held = || blobs.held_by(project, e.job).into_iter().map(|(digest, _)| digest);
-    ensure(!is_shared || !held().chain(e.inputs.iter().copied()).any(is_private), || {
-        reject("if a job sets environment variables, all of its tasks must come from one API key")
-    })?;
-    ensure(e.count > 0 && e.spec.len() + e.plan_body.len() <= limits::INLINE_BYTES_MAX, || {
-        Rejection::invalid(
-            "/spec",
-            "too-large-inline",
-            "the spec and its plan exceed 64 KiB; add fewer tasks at a time",
-        )
-    })?;
-    let adapter = job.adapter(adapters);
-    check_spec(adapter, &e.spec, &e.inputs, None)?;
-    ensure(adapter.policy(&e.spec) == adapter.policy(&job.submitted.spec), || {
-        Rejection::out_of_range("/spec", "added tasks must have the job's options and need the same software")
-    })?;
+    check_limits(job, e)?;
     if let Some(digest) = e.inputs.iter().find(|digest| world.tenants.blobs().usable(job.project(), digest).is_none()) {
         return Err(Rejection::not_found(format!("blob {digest}")));
     }
-    let bytes: usize = job.stages.iter().map(|stage| stage.spec(&job.submitted).len() + stage.plan_body.len()).sum();
-    ensure(
-        job.stages.len() <= ADDITIONS_MAX
-            && bytes <= ADDED_BYTES_MAX
-            && job.shard_count + u64::from(e.count) <= TASKS_MAX,
-        || {
-            reject(&format!(
-                "a job is limited to {ADDITIONS_MAX} additions, with {TASKS_MAX} tasks and {} MiB of specs; open another",
-                ADDED_BYTES_MAX >> 20
-            ))
-        },
-    )?;
-    let too_large = too_large_task(world, job, &stage(job, e, world.batch.index, adapters));
-    let Some(Failure::TaskTooLarge(task, _)) = too_large else { return Ok(()) };
+
+    let by = by.copied().unwrap_or_default();
+    let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
+    let summary = summary(world, by, e, adapter);
+    // A task's agent can read all that its job holds.
+    ensure(!(summary.has_variables && summary.has_several_submitters), || {
+        let reason = "if a job sets environment variables, all of its tasks must come from one API key";
+        Rejection::invalid_transition(ACTION, reason)
+    })?;
+    ensure(summary.parameters.len() <= PARAMETERS_MAX, || {
+        let detail = format!("a job is limited to {PARAMETERS_MAX} parameters; use the names that it already has");
+        Rejection::out_of_range("/spec/each", detail)
+    })?;
+
+    let stage = stage(world, by, e, adapter)?;
+    if stage.demand != job.stages[0].demand {
+        check_schedulable(world, &stage.demand, job.submitted.allow_wait)?;
+    }
+    let Some(Failure::TaskTooLarge(task, _)) = too_large_task(world, job, &stage) else { return Ok(()) };
     let detail = format!("task {task} needs more cores or memory than any agent has");
     Err(Rejection::Unschedulable { detail, remedies: Vec::new() })
 }
 
-fn stage(job: &Job, e: &TasksAdded, planned: EventIndex, adapters: &dyn Adapters) -> Stage {
-    let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
-    let first = job.shard_count as ShardIndex;
-    Stage {
-        shards: Run { first, last: first + e.count - 1 },
-        plan_body: adapter.renumber(&e.plan_body, first).into(),
-        planned,
-        needs: adapter.needs(&e.plan_body).into(),
-        added_spec: Some(e.spec[..].into()),
-        ..job.stages[0].clone()
+fn check_limits(job: &Job, e: &TasksAdded) -> Admitted {
+    ensure(e.count > 0, || Rejection::internal("an addition must have tasks"))?;
+    ensure(job.shard_count + u64::from(e.count) <= OPEN_JOB_TASKS_MAX, || {
+        Rejection::invalid_transition(ACTION, format!("a job is limited to {OPEN_JOB_TASKS_MAX} tasks; open another"))
+    })?;
+    let bytes: usize = job.stages.iter().map(|stage| stage.spec(&job.submitted).len() + stage.plan_body.len()).sum();
+    ensure(job.stages.len() <= UNFINISHED_MAX && bytes <= UNFINISHED_BYTES_MAX, || Rejection::TooManyJobs {
+        detail: format!(
+            "a job is limited to {UNFINISHED_MAX} unfinished additions, with {} MiB of specs; retry when some have \
+             finished, and add more tasks at a time",
+            UNFINISHED_BYTES_MAX >> 20
+        ),
+    })
+}
+
+/// Returns the job's summary as it is after an addition.
+fn summary(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> AdditionSummary {
+    let job = &world.jobs[e.job];
+    let is_private =
+        |digest: &Digest| world.tenants.blobs().get(job.project(), digest).is_some_and(|blob| blob.is_private);
+    let mut summary = job.additions().cloned().unwrap_or_else(|| AdditionSummary {
+        parameters: adapter.parameters(&job.stages[0].plan_body),
+        has_variables: job.submitted.inputs.iter().any(is_private),
+        has_several_submitters: false,
+    });
+    summary.add_parameters(adapter.parameters(&e.plan_body));
+    summary.has_variables |= e.inputs.iter().any(is_private);
+    summary.has_several_submitters |= by.key != job.by.key;
+    summary
+}
+
+/// Builds the stage of an addition, unless its spec is invalid or does not fit its job.
+fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> Result<Stage, Rejection> {
+    let job = &world.jobs[e.job];
+    let patched = patched_spec(&job.submitted.spec, &e.spec_patch);
+    let patched = patched.ok_or_else(|| Rejection::internal("the patch of a spec must be a JSON object"))?;
+    let checked = adapter.check_spec(&patched, None);
+    let spec = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?.spec;
+    ensure(spec.len().max(e.spec_patch.len()) + e.plan_body.len() <= INLINE_BYTES_MAX, || {
+        let detail = "the spec and its plan exceed 64 KiB; add fewer tasks at a time";
+        Rejection::invalid("/spec", "too-large-inline", detail)
+    })?;
+
+    // An addition may need further software, as when an executor's calls begin to use packages.
+    let mut policy = adapter.policy(&spec);
+    let software = core::mem::take(&mut policy.software);
+    let mut inherited = adapter.policy(&job.submitted.spec);
+    let inherited_software = core::mem::take(&mut inherited.software);
+    let keeps_software = inherited_software.iter().all(|name| software.contains(name));
+    ensure(keeps_software && policy == inherited, || {
+        Rejection::out_of_range("/spec", "added tasks must have the job's options and need its software")
+    })?;
+    let mut demand = job.stages[0].demand.clone();
+    for name in software.into_iter().filter(|name| !inherited_software.contains(name)) {
+        if let Err(position) = demand.required.software.binary_search(&name) {
+            Arc::make_mut(&mut demand).required.software.insert(position, name);
+        }
     }
+
+    Ok(Stage {
+        shards: Run { first: e.first, last: e.first + e.count - 1 },
+        plan_body: adapter.renumber(&e.plan_body, e.first).into(),
+        planned: world.batch.index,
+        demand,
+        needs: adapter.needs(&e.plan_body).into(),
+        added: Some(AddedStage { spec: spec.into(), unfinished_count: e.count.into() }),
+        submitter: by.key,
+        ..job.stages[0].clone()
+    })
 }
 
 pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) {
-    let stage =
-        Stage { submitter: by.and_then(|by| by.key), ..stage(&world.jobs[e.job], e, world.batch.index, adapters) };
-    let shards = stage.shards;
-    world.jobs.add_tasks(e.job, stage);
-    world.tenants.blobs_mut().hold_inputs(world.jobs[e.job].project(), e.job, &e.inputs);
-    world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[shards], world.batch.index);
+    let by = by.copied().unwrap_or_default();
+    let adapter = world.jobs[e.job].adapter(adapters).tasks().expect("only jobs with tasks are open");
+    let summary = summary(world, by, e, adapter);
+    let stage = stage(world, by, e, adapter).expect("admitted with this spec");
+    let tasks = stage.shards;
+    let record = Addition {
+        job: e.job,
+        tasks,
+        recorded: world.batch.index,
+        by,
+        spec_patch: e.spec_patch.clone(),
+        plan_body: stage.plan_body.clone(),
+    };
+    world.batch.retired_changes.push(RetiredChange::AddAddition(Arc::new(record)));
+    world.jobs.add_tasks(e.job, stage, summary);
+    blobs::hold_inputs(world, e.job, &e.inputs);
+    world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[tasks], world.batch.index);
 }

@@ -49,7 +49,7 @@ fn cannot_start(world: &World, id: JobId) -> bool {
 pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, agent: AgentId) {
     let world = &*d.world;
     let exclusions = d.world.scheduler.exclusions();
-    let demand = world.jobs[job].stage_of(task).expect("the task is planned").demand.clone();
+    let demand = world.jobs[job].stage_or_first(task).expect("the task is planned").demand.clone();
     if !exclusions.is_failing(job, agent) || demand.excludes(agent) {
         return;
     }

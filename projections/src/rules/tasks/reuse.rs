@@ -71,7 +71,13 @@ pub fn apply_part(world: &mut World, e: &TasksReused) {
     let now = world.now();
     for &(digest, bytes) in &e.blobs {
         world.tenants.blobs_mut().record_of_task(project, job, bytes);
-        world.batch.retired_changes.push(RetiredChange::AddBlob(TaskBlob { digest, bytes, job, recorded: now.index }));
+        world.batch.retired_changes.push(RetiredChange::AddBlob(TaskBlob {
+            digest,
+            bytes,
+            job,
+            recorded: now.index,
+            is_private: false,
+        }));
     }
     let rows =
         (world.jobs.reuse_tasks(e)..).zip(&e.tasks).map(|(sequence, &ReusedTask { task, from, agent, ref result })| {

@@ -37,7 +37,7 @@ impl Rows {
                     self.tables.insert(*job, rows.collect());
                 }
                 RetiredChange::RemoveJob(job) => drop(self.tables.remove(job)),
-                RetiredChange::Add(_) => {}
+                RetiredChange::Add(_) | RetiredChange::AddAddition(_) => {}
             }
         }
         for (id, job) in world.jobs.iter().filter(|(_, job)| job.has_tasks() && job.shard_count > 0) {

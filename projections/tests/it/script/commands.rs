@@ -106,7 +106,8 @@ impl Runner {
                 let count = count.parse().unwrap();
                 self.hub.api_fact(TasksAdded {
                     job,
-                    spec: self.hub.leader.jobs[job].submitted.spec.clone(),
+                    first: self.hub.leader.jobs[job].shard_count as u32,
+                    spec_patch: b"{}".into(),
                     inputs: Vec::new(),
                     count,
                     plan_body: vec![7],

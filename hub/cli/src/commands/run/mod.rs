@@ -1,5 +1,6 @@
 //! `forge run`: the user's own program, once or for each combination of parameters.
 
+mod add;
 mod arguments;
 mod dry_run;
 mod earlier;
@@ -16,15 +17,14 @@ pub use retry::update_inputs;
 
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};
-use crate::session::{Session, ids};
+use crate::session::Session;
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Format};
-use forge_api::change::AddedTasks;
 use forge_api::job::Job;
 use forge_api::readable::counted;
 use forge_client::{Body, Request};
 use request::Prepared;
-use serde_json::{Value, json};
+use serde_json::json;
 
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.output;
@@ -61,7 +61,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
         return done;
     }
     if let Some(name) = &options.add_to {
-        return add(session, name, &body["spec"]).await;
+        return add::run(session, name, &body["spec"]).await;
     }
     let job: Body<Job> = session.client.json(Request::post("/v1/jobs", &body)).await?;
     let id = &job.id;
@@ -82,17 +82,4 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     }
     let job = watch::until_finished(session, id).await?;
     tasks::finish(session, &job, save).await
-}
-
-async fn add(session: &Session, name: &str, spec: &Value) -> CommandResult {
-    let id = ids::JOB.find(&session.client, name).await?;
-    let AddedTasks { first, count } =
-        session.client.json(Request::post(format!("/v1/jobs/{id}/tasks"), &json!({"spec": spec}))).await?;
-    match session.global.output {
-        Format::Id => (first..first + count).for_each(|task| output::out(&format!("{id}.{task}\n"))),
-        format if format.is_json() => output::json(&json!({"id": id, "first": first, "count": count})),
-        _ if count == 1 => output::out(&format!("added task {first} to {id}\n")),
-        _ => output::out(&format!("added tasks {first} to {} to {id}\n", first + count - 1)),
-    }
-    Ok(0)
 }

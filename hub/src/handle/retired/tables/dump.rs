@@ -85,6 +85,14 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
         out.write_all(bytes).and(ensure(key == attempt_key(&attempt)))
     })?;
     out.write_all(&end)?;
+    walk(&transaction, ADDITIONS, on_damage, |key, bytes| {
+        if is_garbage(key.0)? {
+            return Ok(());
+        }
+        let addition: Addition = decode(bytes)?;
+        out.write_all(bytes).and(ensure(key == addition_key(&addition)))
+    })?;
+    out.write_all(&end)?;
     blobs(
         &transaction,
         on_damage,
@@ -109,6 +117,7 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     read_entries(dump, |(source, job): (u64, u64), _| tables.add_source(job, source))?;
     read_entries(dump, |row: TaskRow, encoded| tables.add_row(&row, encoded))?;
     read_entries(dump, |attempt: EndedAttempt, encoded| tables.add_attempt(&attempt, encoded))?;
+    read_entries(dump, |addition: Addition, encoded| tables.add_addition(&addition, encoded))?;
     read_entries(dump, |blob: TaskBlob, encoded| tables.add_blob(&blob, encoded))?;
     drop(tables);
     commit(transaction, position).map(|()| position)

@@ -1,7 +1,7 @@
 //! The tables of the projection, and the transactions that change them.
 //!
-//! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`ATTEMPTS`], [`BLOBS`] and the position are primary. The other tables are
-//! indexes.
+//! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`ATTEMPTS`], [`ADDITIONS`], [`BLOBS`] and the position are primary. The
+//! other tables are indexes.
 //!
 //! A job can have millions of rows, so they are never copied or deleted in one step. A retry refers to the rows of the
 //! jobs that it reuses, and rows that no job refers to any more are purged a few at a time.
@@ -11,6 +11,7 @@ pub mod dump;
 use super::{FILE, Position};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
+use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
@@ -22,7 +23,7 @@ use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
 /// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
-const VERSION: u8 = 9;
+const VERSION: u8 = 10;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
@@ -51,6 +52,8 @@ pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows"
 pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("by_sequence");
 /// Each attempt that did not finish its task, by its job, task and number, in a frame.
 pub const ATTEMPTS: TableDefinition<AttemptKey, &[u8]> = TableDefinition::new("attempts");
+/// Each addition to an open job by its job and first task, in a frame.
+pub const ADDITIONS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("additions");
 /// Each blob of a task by its digest and job, in a frame.
 pub const BLOBS: TableDefinition<([u8; 32], u64), &[u8]> = TableDefinition::new("blobs");
 const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32]), ()> = TableDefinition::new("blobs_by_job");
@@ -167,6 +170,10 @@ pub fn write(
                 tables.add_source(blob.job.0, blob.job.0)?;
                 tables.add_blob(blob, &encode(blob))?;
             }
+            RetiredChange::AddAddition(addition) => {
+                tables.add_source(addition.job.0, addition.job.0)?;
+                tables.add_addition(addition, &encode(&**addition))?;
+            }
             RetiredChange::RemoveBlob(job, digest) => tables.remove_blob(job.0, digest.0)?,
             RetiredChange::AddAttempt(attempt) => {
                 tables.add_source(attempt.lease.job.0, attempt.lease.job.0)?;
@@ -200,7 +207,9 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
         match tables.last_row(job)? {
             Some((sequence, task)) => tables.remove_row(job, sequence, task)?,
-            None if tables.remove_one_blob(job)? || tables.remove_one_attempt(job)? => {}
+            None if tables.remove_one_blob(job)?
+                || tables.remove_one_attempt(job)?
+                || tables.remove_one_addition(job)? => {}
             None => drop(tables.garbage.remove(job).map_err(failure)?),
         }
     }
@@ -225,6 +234,9 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     let is_later =
         |bytes: &[u8]| decode::<EndedAttempt>(bytes).is_ok_and(|attempt| attempt.recorded.0 > position.head.events);
     tables.attempts.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
+    let is_later =
+        |bytes: &[u8]| decode::<Addition>(bytes).is_ok_and(|addition| addition.recorded.0 > position.head.events);
+    tables.additions.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
     let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
     let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
     for (job, source) in pairs {
@@ -253,6 +265,7 @@ struct Tables<'t> {
     rows: Table<'t, (u64, u64), &'static [u8]>,
     by_sequence: Table<'t, (u64, u64), u64>,
     attempts: Table<'t, AttemptKey, &'static [u8]>,
+    additions: Table<'t, (u64, u64), &'static [u8]>,
     sources: Table<'t, (u64, u64), ()>,
     users: Table<'t, (u64, u64), ()>,
     garbage: Table<'t, u64, ()>,
@@ -272,6 +285,7 @@ impl<'t> Tables<'t> {
             rows: transaction.open_table(ROWS).map_err(failure)?,
             by_sequence: transaction.open_table(BY_SEQUENCE).map_err(failure)?,
             attempts: transaction.open_table(ATTEMPTS).map_err(failure)?,
+            additions: transaction.open_table(ADDITIONS).map_err(failure)?,
             sources: transaction.open_table(SOURCES).map_err(failure)?,
             users: transaction.open_table(USERS).map_err(failure)?,
             garbage: transaction.open_table(GARBAGE).map_err(failure)?,
@@ -353,6 +367,17 @@ impl<'t> Tables<'t> {
         self.attempts.remove(key).map(|_| true).map_err(failure)
     }
 
+    fn add_addition(&mut self, addition: &Addition, encoded: &[u8]) -> io::Result<()> {
+        self.additions.insert(addition_key(addition), encoded).map(drop).map_err(failure)
+    }
+
+    /// Returns `false` if the job has no additions left.
+    fn remove_one_addition(&mut self, job: u64) -> io::Result<bool> {
+        let first = self.additions.range(keys_of(job)).map_err(failure)?.next();
+        let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
+        self.additions.remove(key).map(|_| true).map_err(failure)
+    }
+
     /// Returns the sequence number and the task of the last row that a job added.
     fn last_row(&self, job: u64) -> io::Result<Option<(u64, u64)>> {
         let last = self.by_sequence.range(keys_of(job)).map_err(failure)?.next_back().transpose().map_err(failure)?;
@@ -415,4 +440,8 @@ fn end_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, u64, u64) {
 
 fn attempt_key(EndedAttempt { lease, .. }: &EndedAttempt) -> AttemptKey {
     (lease.job.0, lease.shard, lease.attempt)
+}
+
+fn addition_key(addition: &Addition) -> (u64, u64) {
+    (addition.job.0, addition.tasks.first.into())
 }

@@ -1,5 +1,6 @@
 //! The tasks of a `command` or `python` job, their output files and their values.
 
+pub mod additions;
 pub mod changes;
 pub mod files;
 mod order;

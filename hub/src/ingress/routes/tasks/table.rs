@@ -9,6 +9,7 @@ use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use crate::storage::blobs::View as BlobView;
+use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
 use forge_api::task::{Task, TaskState};
@@ -20,6 +21,7 @@ use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::rc::Rc;
 
 /// What the state knows about a job's tasks.
 pub struct TaskTable {
@@ -71,7 +73,7 @@ impl TaskTable {
                 job: job.clone(),
                 index: EventIndex(world.head.events),
                 is_final: job.ended.is_some(),
-                tasks: bodies::tasks_of(job),
+                tasks: tasks_of(job),
 
                 agents: world.agents.clone(),
                 leases: leases.collect(),
@@ -81,7 +83,7 @@ impl TaskTable {
 
     /// Returns the number of tasks, which is 0 until the job has been planned.
     pub fn count(&self) -> u64 {
-        self.tasks.as_ref().map_or(0, TaskList::count)
+        self.tasks.as_ref().map_or(0, |_| self.job.shard_count)
     }
 
     pub fn parameters(&self) -> &[Parameter] {
@@ -104,9 +106,11 @@ impl TaskTable {
         let work = move |meter: &Meter| {
             let view = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);
             let blobs = meter.watch(&view);
-            hub.retired()
-                .scan(|reader| Ok(query(Rows { table: &self, reader, blobs: &blobs })))
-                .map_err(retired_problem)?
+            let scan = |reader: &Reader| {
+                let plans = self.tasks.as_ref().map(|tasks| TaskPlans::new(self.id, &self.job, tasks, reader));
+                Ok(query(Rows { table: &self, plans: plans.as_ref(), reader, blobs: &blobs }))
+            };
+            hub.retired().scan(scan).map_err(retired_problem)?
         };
         Ok(work::run(request, Some(project), work).await??)
     }
@@ -147,6 +151,7 @@ impl From<TaskRow> for Entry {
 #[derive(Clone, Copy)]
 pub struct Rows<'a> {
     pub table: &'a TaskTable,
+    plans: Option<&'a TaskPlans<'a>>,
     reader: &'a Reader,
     blobs: &'a dyn Blobs,
 }
@@ -246,9 +251,14 @@ impl<'a> Rows<'a> {
         Ok(last.map(|last| (last.agent, last.number)))
     }
 
+    fn plan_of(self, task: ShardIndex) -> Result<Rc<TaskList>, Problem> {
+        let plans = self.plans.ok_or_else(|| Problem::not_found(format!("task {task}")))?;
+        plans.of(task).map_err(retired_problem)
+    }
+
     /// Returns a task's value of each of the [`TaskTable::parameters`].
     pub fn values(self, task: ShardIndex) -> Result<Vec<String>, Problem> {
-        self.table.tasks.as_ref().map_or(Ok(Vec::new()), |tasks| tasks.values(task, self.blobs)).map_err(blob_problem)
+        self.plan_of(task)?.values(task, self.blobs).map_err(blob_problem)
     }
 
     /// Appends a value that is stored in a blob.
@@ -274,7 +284,7 @@ impl<'a> Rows<'a> {
 
     /// Returns a task, with its outputs unless it has more than `outputs_max`.
     pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
-        let tasks = self.table.tasks.as_ref().ok_or_else(|| Problem::not_found(format!("task {}", entry.task)))?;
+        let tasks = &*self.plan_of(entry.task)?;
         let values = self.values(entry.task)?;
         let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
