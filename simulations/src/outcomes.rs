@@ -78,7 +78,11 @@ impl Tasks {
             }
             Event::ResultAccepted(e) => e.shards.iter().try_for_each(|first| self.accept(e.agent, first, e.attempt))?,
             Event::ShardAbandoned(e) => e.shards.iter().try_for_each(|task| self.end(task, End::Failed))?,
-            Event::TasksReused(e) => e.tasks.iter().try_for_each(|reused| self.end(reused.task, End::Succeeded))?,
+            Event::TasksReused(e) => e
+                .ranges
+                .iter()
+                .flat_map(|range| range.tasks.first..=range.tasks.last)
+                .try_for_each(|task| self.end(task, End::Succeeded))?,
             Event::TasksCancelled(e) => e.tasks.iter().try_for_each(|task| self.end(task, End::Cancelled))?,
             Event::JobSucceeded(_) | Event::JobFailed(_) | Event::JobCancelled(_) => self.has_ended = true,
             _ => {}

@@ -105,7 +105,8 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
 pub struct Retry {
     /// The request that resubmits the job, patched and labelled with the original's ID.
     pub request: Value,
-    pub is_failed_only: bool,
+    /// With `failed_only`, the job whose successful tasks do not run again, if there are any.
+    pub reused: Option<JobId>,
 }
 
 /// Reads the request to retry a job. Some of its fields are allowed only if the job has tasks, and so a number that have `succeeded`.
@@ -137,16 +138,19 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
         patch.insert("spec".into(), spec.into());
     }
     let mut job = job.clone();
-    if is_failed_only && succeeded > Some(0) {
+    // A retry that ended before its plan has no results, so those of the job that it retried still apply.
+    let retried = job.after.iter().find(|after| after.reuse == Some(Reuse::Succeeded)).map(|after| after.job);
+    let reused = if succeeded > Some(0) { Some(id) } else { retried }.filter(|_| is_failed_only);
+    if reused.is_some() {
         // The original has all that it has reused.
-        job.after.retain_mut(|after| !std::mem::take(&mut after.is_reused) || after.folder.is_some());
+        job.after.retain_mut(|after| after.reuse.take().is_none() || after.folder.is_some());
     }
     let mut request = Value::Object(request_of(&job));
     // The retry does not belong to the original's trace.
     merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
     merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
-    Ok(Retry { request, is_failed_only })
+    Ok(Retry { request, reused })
 }
 
 request! {
@@ -169,7 +173,7 @@ impl AddTasksRequest {
         let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
         let options = TaskOptions::fields();
         inherited.retain(|name, _| {
-            ["batch_size", "deterministic", "seed", "cpus_from", "memory_from", "time_limit_from"]
+            ["batch_size", "deterministic", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
         });
@@ -273,8 +277,8 @@ mod tests {
         let inputs = Digest::of(b"[]").to_string();
         let body = json!({"failed_only": true, "time_limit": "2h", "retries": 2, "inputs": inputs,
             "requirements": {"mem_bytes_min": 200}});
-        let Retry { request, is_failed_only } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
-        assert!(is_failed_only && request.get("failed_only").is_none(), "{request}");
+        let Retry { request, reused } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
+        assert!(reused == Some(JobId(7)) && request.get("failed_only").is_none(), "{request}");
         assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "retries": 2, "inputs": inputs}));
         let required = &request["requirements"];
         assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));

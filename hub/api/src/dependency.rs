@@ -6,7 +6,7 @@ use forge_adapters::fields::{self, Type};
 use forge_contract::adapter::Adapter;
 use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, NAME_BYTES_MAX};
-use forge_event::{Dependency, JobId};
+use forge_event::{Dependency, JobId, Reuse};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
@@ -47,7 +47,7 @@ impl DependencyRequest {
             folder: folder.filter(|folder| !folder.is_empty()),
             accepts_failure: self.accepts_failure == Some(true),
             is_met: false,
-            is_reused: self.reuse == Some(true),
+            reuse: (self.reuse == Some(true)).then_some(Reuse::Unchanged),
         }
     }
 }
@@ -59,7 +59,7 @@ impl From<&Dependency> for DependencyRequest {
             job: dependency.job.to_string(),
             folder,
             accepts_failure: dependency.accepts_failure.then_some(true),
-            reuse: dependency.is_reused.then_some(true),
+            reuse: (dependency.reuse == Some(Reuse::Unchanged)).then_some(true),
         }
     }
 }
@@ -75,7 +75,7 @@ pub struct JobDependency {
     /// Whether the dependent job also starts if this one fails or is cancelled. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub accepts_failure: bool,
-    /// Whether the dependent job takes over the results of tasks that have not changed. Absent if not.
+    /// Whether the dependent job takes over results, as with `reuse` or a retry with `failed_only`. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub reuse: bool,
 }
@@ -86,7 +86,7 @@ impl From<&Dependency> for JobDependency {
             job: dependency.job.to_string(),
             folder: dependency.folder.clone(),
             accepts_failure: dependency.accepts_failure,
-            reuse: dependency.is_reused,
+            reuse: dependency.reuse.is_some(),
         }
     }
 }

@@ -13,9 +13,6 @@ pub fn describe(event: &LogEntry) -> String {
 fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {
-        JobSubmitted { kind, pending: Some(pending), .. } => {
-            format!("Job submitted ({kind}) to retry {}", counted(pending.count(), "task"))
-        }
         JobSubmitted { kind, after, .. } if !after.is_empty() => {
             format!("Job submitted ({kind}) to run after {}", counted(after.len() as u64, "other job"))
         }

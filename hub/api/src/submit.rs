@@ -226,7 +226,6 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         after: request.after.into_iter().flatten().map(|dependency| dependency.into_dependency(adapter)).collect(),
         verify: request.verify.map(Verify::from),
         inputs: checked.inputs,
-        reuses: None,
         is_open: filled(request.open),
     };
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })
@@ -271,8 +270,11 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
         let labels = fact.labels.iter().map(|(name, value)| (name.clone(), Value::from(value.as_str())));
         request.insert("labels".into(), labels.collect::<Map<_, _>>().into());
     }
-    if !fact.after.is_empty() {
-        request.insert("after".into(), json!(fact.after.iter().map(DependencyRequest::from).collect::<Vec<_>>()));
+    // The hub adds a retry's dependency on the original, so it is not part of the request.
+    let requested = fact.after.iter().filter(|after| after.reuse != Some(Reuse::Succeeded) || after.folder.is_some());
+    let after = Vec::from_iter(requested.map(DependencyRequest::from));
+    if !after.is_empty() {
+        request.insert("after".into(), json!(after));
     }
     if let Some(verify) = fact.verify {
         request.insert("verify".into(), json!(VerifyMode::from(verify)));

@@ -275,6 +275,7 @@ class Client:
         checkpoint: _run.PathLike | Iterable[_run.PathLike] = (),
         deterministic: bool = False,
         reuse: Job[Any] | str | None = None,
+        unnumbered: bool = False,
         job: Job[Any] | str | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskJob[TaskTable]:
@@ -307,6 +308,8 @@ class Client:
             The program has no side effects, so a slow task may also be started on a second agent.
         reuse : Job or str, optional
             An earlier job. Only the tasks whose command, inputs or software differ from its own are run.
+        unnumbered : bool
+            Set no ``FORGE_TASK`` and ``FORGE_SEED``, so that `reuse` also covers rows that have moved.
         job : Job or str, optional
             An open job to add the tasks to, in place of starting a new one.
         **options
@@ -322,7 +325,8 @@ class Client:
         files["reuse"] = reuse.id if isinstance(reuse, Job) else reuse or ()
         job_id = job.id if isinstance(job, Job) else job
         given = options if job else self._task_options(options)
-        return _run.submit(self._transport, command, each, files, deterministic, job_id, given)
+        switches = ["--deterministic"] * deterministic + ["--unnumbered"] * unnumbered
+        return _run.submit(self._transport, command, each, files, switches, job_id, given)
 
     # Built-in kinds
 

@@ -36,13 +36,13 @@ def submit(
     command: str | Sequence[PathLike],
     each: Any,
     files: Mapping[str, PathLike | Iterable[PathLike]],
-    deterministic: bool,
+    switches: Sequence[str],
     job: str | None,
     options: Mapping[str, Any],
 ) -> CommandJob:
     """Upload the inputs and submit the job. `files` has the values of further flags. See `Client.run`."""
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
-    flags = [*_flags(options), *["--deterministic"] * deterministic, *[f"--job={job}"] * bool(job)]
+    flags = [*_flags(options), *switches, *[f"--job={job}"] * bool(job)]
     for flag, paths in files.items():
         flags += [f"--{flag}={os.path.expanduser(path) if 'input' in flag else path}" for path in _paths(paths)]
     with tempfile.TemporaryDirectory(prefix="forge-") as folder:

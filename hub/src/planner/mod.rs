@@ -1,5 +1,6 @@
 //! The planner: runs the effects that split jobs into shards and reduce their results. Active only on the leader.
 
+mod comparison;
 mod effect;
 mod inputs;
 mod machine;

@@ -1,29 +1,28 @@
-//! Compares a job's tasks with those of the job that it reuses, and records the results that still apply.
+//! Chooses the results that a job takes over from an earlier one, and records them as ranges.
 //!
-//! Every try arrives at the same parts, and the rules ignore those that they have already.
+//! A retry takes those of all tasks that succeeded, and any other job those that a [`Comparison`] finds unchanged. After
+//! a failover, the next try records only the tasks that follow the last recorded one.
 
+use super::comparison::Comparison;
 use super::effect::Context;
 use super::inputs::commit;
 use crate::blocking::block_on;
 use crate::handle::retired::Reader;
 use crate::job_files::{FinishedJob, unreadable};
-use crate::storage::blobs::{Owner, View};
-use forge_adapters::command::reuse::{Change, Planned};
-use forge_adapters::command::{TaskResult, TreeEntry};
-use forge_event::*;
-use forge_projections::adapter::{Fault, MemoryCause, Plan};
+use forge_adapters::command::comparison::Change;
+use forge_event::{
+    ChangedTasks, EffectFailure, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex, TaskChange,
+    TasksReused,
+};
+use forge_projections::adapter::{Fault, Plan};
 use forge_projections::jobs::Job;
-use forge_projections::{Rejection, RowOutcome};
-use std::collections::{BTreeMap, BTreeSet};
+use forge_projections::{Rejection, TaskRow};
+use std::collections::BTreeSet;
 
-/// Maximum number of tasks in either job. The comparison has to end within the time limit of an effect.
-const TASKS_MAX: u64 = 1_000_000;
-/// A part is committed before it would exceed this size.
-const PART_BYTES_MAX: usize = 48 << 10;
-/// Upper bounds on the size of an entry in a part without its result, and in one of the sets in memory.
-const ENTRY_BYTES_MAX: usize = 48;
-const SET_ENTRY_BYTES: u64 = 80;
-const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job, or run all of its tasks" };
+/// Maximum number of tasks in either job of a comparison, which has to end within the time limit of an effect.
+const COMPARED_TASKS_MAX: u64 = 1_000_000;
+/// Maximum number of jobs that ran the tasks which one job reuses. The state has an entry for each.
+const SOURCES_MAX: usize = 1024;
 
 /// Does nothing unless the job reuses a dependency.
 ///
@@ -32,134 +31,139 @@ const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job,
 pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), EffectFailure> {
     let known =
         context.hub.read(|world| world.jobs.get(id).and_then(|job| Some((job.reused_dependency()?, job.clone()))));
-    let Some((from, job)) = known else { return Ok(()) };
+    let Some(((from, reuse), job)) = known else { return Ok(()) };
     let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
-    if !is_comparable(&job, &earlier) || plan.shard_count.max(earlier.shard_count) > TASKS_MAX {
-        let detail = format!(
-            "cannot reuse {from}: both jobs must be commands of the same version, with at most {TASKS_MAX} tasks"
-        );
-        return Err(Fault::new(FailureCode::BadInput, detail).into());
+    if job.submitted.kind != earlier.submitted.kind
+        || job.submitted.adapter_version != earlier.submitted.adapter_version
+    {
+        return Err(cannot_reuse(from, "both jobs must have the same kind and version").into());
     }
-    context.meter.hold(earlier.shard_count * SET_ENTRY_BYTES, REUSE)?;
-    context.meter.hold(Planned::memory_bytes(&plan.body), REUSE)?;
-    let new = load(context, id, &job, &plan.body)?;
-    let mut comparison = Comparison { context, job, from, new, earlier: BTreeMap::new(), unpaired: BTreeSet::new() };
-    comparison.index()?;
-    let mut parts =
-        Parts { context, next: TasksReused { job: id, ..TasksReused::default() }, bytes: 0, blobs: BTreeSet::new() };
-    let recorded = context.hub.retired().scan(|reader| Ok(comparison.run(reader, &mut parts)));
-    Ok(recorded.map_err(|error| unreadable(from, &error))??)
+    let mut selection = Selection {
+        context,
+        id,
+        job: &job,
+        from,
+        earlier: &earlier,
+        tasks: Runs::default(),
+        sources: BTreeSet::new(),
+        ranges: Vec::new(),
+        changes: Vec::new(),
+    };
+    let selected = context.hub.retired().scan(|reader| {
+        Ok(match reuse {
+            Reuse::Succeeded => selection.take_succeeded(plan, reader),
+            Reuse::Unchanged => selection.take_unchanged(plan, reader),
+        })
+    });
+    selected.map_err(|error| unreadable(from, &error))??;
+    let changes = std::mem::take(&mut selection.changes);
+    Ok(selection.commit(changes)?)
 }
 
-fn is_comparable(job: &Job, earlier: &Job) -> bool {
-    (&job.submitted.kind, job.submitted.adapter_version) == (&earlier.submitted.kind, earlier.submitted.adapter_version)
+fn cannot_reuse(from: JobId, reason: &str) -> Fault {
+    Fault::new(FailureCode::BadInput, format!("cannot reuse {from}: {reason}"))
 }
 
-fn load(context: Context<'_>, id: JobId, job: &Job, plan: &[u8]) -> Result<Planned, Fault> {
-    let mut view = View::new(context.store, context.runtime.clone(), context.meter.stop(), job.project(), Some(id));
-    view.owner = Owner::TasksOf(job.project(), id);
-    Planned::load(plan, &job.submitted.requirements, &view)
-}
-
-struct Comparison<'a> {
+/// The results that the job `id` has taken from the job `from` so far.
+struct Selection<'a> {
     context: Context<'a>,
-    job: Job,
+    id: JobId,
+    /// The job as it was when this try began.
+    job: &'a Job,
     from: JobId,
-    new: Planned,
-    /// The plans of the earlier job and of those that it has retried, each with what has changed for all of its tasks.
-    earlier: BTreeMap<JobId, Vec<(Planned, Option<Change>)>>,
-    /// The earlier tasks by their identity. Each is paired only once, so that replicates stay distinct.
-    unpaired: BTreeSet<(Digest, ShardIndex)>,
+    earlier: &'a Job,
+    tasks: Runs,
+    /// The jobs that ran `tasks`.
+    sources: BTreeSet<JobId>,
+    /// The ranges that have not been committed yet.
+    ranges: Vec<ReusedRange>,
+    /// Why the other tasks have to run.
+    changes: Vec<ChangedTasks>,
 }
 
-impl Comparison<'_> {
-    fn index(&mut self) -> Result<(), Fault> {
-        self.load_earlier(self.from)?;
-        for (planned, _) in &self.earlier[&self.from] {
-            for task in planned.tasks.clone() {
-                self.context.blobs.ensure_wanted()?;
-                self.unpaired.insert((planned.identity(task, self.context.blobs)?, task));
-            }
+impl Selection<'_> {
+    fn take_succeeded(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
+        let from = self.from;
+        if plan.shard_count != self.earlier.shard_count {
+            return Err(cannot_reuse(from, "a retry must have the same tasks"));
         }
-        Ok(())
-    }
-
-    fn load_earlier(&mut self, id: JobId) -> Result<(), Fault> {
-        let mut plans = Vec::new();
-        if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
-            let mut next = job.stages.first().map(|stage| (stage.plan_body.clone(), stage.submitter));
-            while let Some((plan, submitter)) = next {
-                self.context.blobs.ensure_wanted()?;
-                self.context.meter.hold(Planned::memory_bytes(&plan), REUSE)?;
-                let planned = load(self.context, id, &job, &plan)?;
-                let addition = self.context.hub.retired().scan(|reader| reader.addition(id, planned.tasks.end));
-                next = addition.map_err(|error| unreadable(id, &error))?.map(|added| (added.plan_body, added.by.key));
-                // A comparison would let a colleague test guesses of the values.
-                let is_private = planned.has_variables() && submitter != self.job.by.key;
-                let change =
-                    if is_private { Some((TaskChange::Unknown, None)) } else { self.new.shared_change(&planned) };
-                plans.push((planned, change));
-            }
-        }
-        self.earlier.insert(id, plans);
-        Ok(())
-    }
-
-    fn run(&mut self, reader: &Reader, parts: &mut Parts<'_>) -> Result<(), Fault> {
-        let mut reused = Runs::default();
-        let mut changes = Vec::new();
-        for task in self.new.tasks.clone() {
+        for row in reader.rows(from, 0..plan.shard_count, false).map_err(|error| unreadable(from, &error))? {
             self.context.blobs.ensure_wanted()?;
-            match self.compare(task, reader)? {
-                Err(_) if self.job.reused.tasks.contains(task) => {
-                    return Err(Fault::new(
-                        FailureCode::JobUnreadable,
-                        format!("a job that {} has retried was deleted during the comparison", self.from),
-                    ));
-                }
-                Ok(_) if reused.0.len() == TasksReused::RUNS_MAX && !reused.contains(task - 1) => {
-                    count(&mut changes, task, (TaskChange::Scattered, None))
-                }
-                Ok(found) => {
-                    reused.push(task);
-                    parts.add(found)?;
-                }
-                Err(change) => count(&mut changes, task, change),
+            let row = row.map_err(|error| unreadable(from, &error))?;
+            // The client counts on these tasks not running again, so the job fails if one cannot be taken.
+            if row.has_succeeded && !self.take(row.task, &row, row.described_by())? {
+                let reason = format!(
+                    "the tasks that succeeded form more than {} separate ranges, or ran in more than {SOURCES_MAX} \
+                     jobs; submit the others as a new job, or retry the whole job",
+                    TasksReused::RUNS_MAX
+                );
+                return Err(cannot_reuse(from, &reason));
             }
         }
-        parts.make_room(forge_adapters::encoding::encode(&changes).len())?;
-        parts.next.changes = changes;
-        parts.commit()
+        if self.tasks.count() != self.earlier.task_counts().succeeded {
+            return Err(unreadable(from, &std::io::Error::other("rows are missing")));
+        }
+        let all = Run { first: 0, last: (plan.shard_count - 1) as ShardIndex };
+        for task in self.tasks.complement(all).iter() {
+            count(&mut self.changes, task, (TaskChange::NotSucceeded, None));
+        }
+        Ok(())
     }
 
-    fn compare(&mut self, task: ShardIndex, reader: &Reader) -> Result<Result<ReusedTask, Change>, Fault> {
-        let blobs = self.context.blobs;
-        let runs = |change| Ok(Err((change, None)));
-        let identity = self.new.identity(task, blobs)?;
-        let Some(&(_, shard)) = self.unpaired.range((identity, 0)..=(identity, ShardIndex::MAX)).next() else {
-            return runs(TaskChange::New);
-        };
-        self.unpaired.remove(&(identity, shard));
-        let row = reader
-            .row(self.from, shard)
-            .map_err(|error| unreadable(self.from, &error))?
-            .filter(|row| row.has_succeeded);
-        let Some((row, RowOutcome::Result(result))) = row.as_ref().map(|row| (row, &row.outcome)) else {
-            return runs(TaskChange::NotSucceeded);
-        };
-        // A retry keeps the rows of the original, even if it has replaced their inputs.
-        if !self.earlier.contains_key(&row.job) {
-            self.load_earlier(row.job)?;
+    fn take_unchanged(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
+        if plan.shard_count.max(self.earlier.shard_count) > COMPARED_TASKS_MAX {
+            return Err(cannot_reuse(self.from, &format!("either job can have at most {COMPARED_TASKS_MAX} tasks")));
         }
-        let change = match self.earlier[&row.job].iter().find(|(planned, _)| planned.tasks.contains(&shard)) {
-            None => return runs(TaskChange::Unknown),
-            Some((planned, None)) => self.new.task_change(task, planned, shard, blobs)?,
-            Some((_, shared)) => shared.clone(),
-        };
-        let from = LeaseId { job: row.job, shard, attempt: row.attempt };
-        match change {
-            Some(change) => Ok(Err(change)),
-            None => Ok(Ok(ReusedTask { task, from, agent: row.agent, result: result.to_vec() })),
+        let mut comparison = Comparison::new(self.context, reader, self.id, self.job, &plan.body, self.from)?;
+        for task in 0..plan.shard_count as ShardIndex {
+            self.context.blobs.ensure_wanted()?;
+            match comparison.compare(task)? {
+                Ok(row) if self.take(task, &row, self.id)? => {}
+                // An earlier try found the task unchanged, by the plan of a job that has been deleted since.
+                _ if self.job.reused.tasks.contains(task) => self.tasks.push(task),
+                Ok(_) => count(&mut self.changes, task, (TaskChange::Scattered, None)),
+                Err(change) => count(&mut self.changes, task, change),
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a task the result in an earlier row. Returns `false` if that would exceed a limit.
+    fn take(&mut self, task: ShardIndex, row: &TaskRow, described_by: JobId) -> Result<bool, Fault> {
+        let (source, number) = row.ran_as();
+        let has_too_many_runs = self.tasks.0.len() >= TasksReused::RUNS_MAX && !self.tasks.contains(task - 1);
+        let has_too_many_sources = self.sources.len() >= SOURCES_MAX && !self.sources.contains(&source);
+        if has_too_many_runs || has_too_many_sources {
+            return Ok(false);
+        }
+        self.tasks.push(task);
+        self.sources.insert(source);
+        if self.job.reused.tasks.0.last().is_some_and(|recorded| task <= recorded.last) {
+            return Ok(true);
+        }
+        let origin = RowOrigin { job: source, task: number, described_by };
+        if let Some(range) = self.ranges.last_mut()
+            && range.tasks.last + 1 == task
+            && range.origin.advanced_by(task - range.tasks.first) == origin
+        {
+            range.tasks.last = task;
+            return Ok(true);
+        }
+        // A part ends only with a range, so the calls of a batch, which share one row, are never split.
+        if self.ranges.len() == TasksReused::RANGES_MAX {
+            self.commit(Vec::new())?;
+        }
+        self.ranges.push(ReusedRange { tasks: Run { first: task, last: task }, origin });
+        Ok(true)
+    }
+
+    fn commit(&mut self, changes: Vec<ChangedTasks>) -> Result<(), Fault> {
+        let Context { hub, meter, runtime, blobs, .. } = self.context;
+        let fact = TasksReused { job: self.id, ranges: std::mem::take(&mut self.ranges), changes };
+        match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact.into()))) {
+            // The part has been committed before, or the job has ended.
+            None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
+            Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
         }
     }
 }
@@ -175,55 +179,5 @@ fn count(changes: &mut Vec<ChangedTasks>, task: ShardIndex, (change, mut path): 
     known.count += 1;
     if known.tasks.0.len() < TasksReused::CHANGES_MAX {
         known.tasks.push(task);
-    }
-}
-
-/// Divides the reused tasks and their blobs into events.
-struct Parts<'a> {
-    context: Context<'a>,
-    next: TasksReused,
-    /// An upper bound on the size of `next`.
-    bytes: usize,
-    /// Those of all parts. Small tasks share them.
-    blobs: BTreeSet<Digest>,
-}
-
-impl Parts<'_> {
-    fn add(&mut self, task: ReusedTask) -> Result<(), Fault> {
-        let result = TaskResult::decode(&task.result).unwrap_or_default();
-        let outputs = result.outputs.clone().load(self.context.blobs)?;
-        for digest in result.slices().chain(outputs.iter().filter_map(TreeEntry::stored)).map(|slice| slice.digest) {
-            if self.blobs.insert(digest) {
-                self.context.blobs.reserve((self.blobs.len() as u64 * SET_ENTRY_BYTES).next_power_of_two(), REUSE)?;
-                self.make_room(ENTRY_BYTES_MAX)?;
-                self.next.blobs.push((digest, self.context.blobs.bytes(&digest)?));
-            }
-        }
-        self.make_room(ENTRY_BYTES_MAX + task.result.len())?;
-        self.next.tasks.push(task);
-        Ok(())
-    }
-
-    fn make_room(&mut self, bytes: usize) -> Result<(), Fault> {
-        if self.bytes + bytes > PART_BYTES_MAX {
-            self.commit()?;
-        }
-        self.bytes += bytes;
-        Ok(())
-    }
-
-    fn commit(&mut self) -> Result<(), Fault> {
-        let TasksReused { job, part, .. } = &self.next;
-        let Context { hub, meter, runtime, blobs, .. } = self.context;
-        let job = *job;
-        let part = *part;
-        let fact = std::mem::replace(&mut self.next, TasksReused { job, part: part + 1, ..TasksReused::default() });
-        self.bytes = 0;
-        match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact.into()))) {
-            // The part has been committed before, or the job has ended.
-            None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
-            Some(Err(Rejection::QuotaExceeded { detail })) => Err(Fault::new(FailureCode::BlobQuotaExceeded, detail)),
-            Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
-        }
     }
 }

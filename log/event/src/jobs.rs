@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::unit::Credits;
-use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, Runs, named};
+use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, named};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -64,8 +64,18 @@ pub struct Dependency {
     /// Whether the submitting node saw that the job belongs to the project and has ended as required. Admission relies on
     /// this if the job has retired.
     pub is_met: bool,
-    /// Whether tasks take over this job's results instead of running, unless they have changed.
-    pub is_reused: bool,
+    /// Set if tasks take over this job's results instead of running.
+    pub reuse: Option<Reuse>,
+}
+
+named! {
+    /// Which results a job takes over from a dependency.
+    pub enum Reuse {
+        /// The results of the commands that have not changed, whatever their task numbers.
+        Unchanged = "unchanged",
+        /// The results of all tasks that succeeded. The job is a retry, and has the same tasks.
+        Succeeded = "succeeded",
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -88,26 +98,8 @@ pub struct JobSubmitted {
     pub verify: Option<Verify>,
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
-    pub reuses: Option<Reuse>,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
-}
-
-/// An earlier job with the same tasks. Those that succeeded there do not run again.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct Reuse {
-    pub job: JobId,
-    /// The tasks that did not succeed.
-    pub pending: Runs,
-    /// An event after which `job` still existed. The job may have retired, so admission cannot look it up.
-    pub as_of: EventIndex,
-}
-
-impl Reuse {
-    /// Returns how many runs `pending` may have next to a spec of this size, so that the event fits into a batch.
-    pub fn runs_max(spec_bytes: usize) -> usize {
-        (crate::limits::INLINE_BYTES_MAX * 3 / 2).saturating_sub(spec_bytes) / size_of::<crate::Run>()
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -94,6 +94,15 @@ impl Runs {
         )
     }
 
+    /// Appends a run.
+    ///
+    /// # Panics
+    /// As for [`Runs::push`] with the run's first shard.
+    pub fn push_run(&mut self, run: Run) {
+        self.push(run.first);
+        self.0.last_mut().expect("a shard has just been pushed").last = run.last;
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

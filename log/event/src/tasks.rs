@@ -1,6 +1,6 @@
 //! Events about tasks, which are the rows or calls of a client's own program.
 
-use crate::{AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Runs, ShardIndex, named};
+use crate::{AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Run, Runs, ShardIndex, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -84,36 +84,50 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
-/// Part of what a job takes over from the dependency that it [reuses](crate::Dependency::is_reused). All parts precede
+/// Part of what a job takes over from the dependency that it [reuses](crate::Dependency::reuse). All parts precede
 /// its plan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TasksReused {
     pub job: JobId,
-    /// Counts from 0, so that a new leader can go on where the last one stopped.
-    pub part: u32,
-    /// The digests and sizes of logs and outputs, which the job now has as if its own tasks had uploaded them.
-    pub blobs: Vec<(Digest, u64)>,
-    /// In ascending order, across all parts.
-    pub tasks: Vec<ReusedTask>,
+    /// The reused tasks, in ascending order across all parts.
+    pub ranges: Vec<ReusedRange>,
     /// In the last part: why the other tasks have to run.
     pub changes: Vec<ChangedTasks>,
 }
 
 impl TasksReused {
+    /// Maximum number of `ranges` in one part.
+    pub const RANGES_MAX: usize = 1024;
     /// Maximum number of separate ranges that a job's reused tasks form.
     pub const RUNS_MAX: usize = 16_384;
     /// Maximum number of `changes`, and of runs in each of them.
     pub const CHANGES_MAX: usize = 32;
 }
 
-/// A task that has the result of an earlier job's.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct ReusedTask {
+/// Consecutive tasks that have the results of consecutive tasks of an earlier job.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ReusedRange {
+    pub tasks: Run,
+    /// The origin of the first task's result.
+    pub origin: RowOrigin,
+}
+
+/// Where a reused result comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RowOrigin {
+    /// The job that ran the task, however often the result has been reused since.
+    pub job: JobId,
+    /// The task's number in that job.
     pub task: ShardIndex,
-    /// The attempt that has the result in the earlier job.
-    pub from: LeaseId,
-    pub agent: AgentId,
-    pub result: Vec<u8>,
+    /// The latest job whose plan is known to describe what the task ran. A retry can replace inputs, so it is never one.
+    pub described_by: JobId,
+}
+
+impl RowOrigin {
+    /// Returns the origin of the task that is `count` places further on in the same range.
+    pub fn advanced_by(self, count: u32) -> RowOrigin {
+        RowOrigin { task: self.task + count, ..self }
+    }
 }
 
 /// Tasks that cannot be reused, for the same reason.
@@ -123,7 +137,7 @@ pub struct ChangedTasks {
     /// For [`TaskChange::Input`], the first path that differs. `None` if the tasks have too many different ones.
     pub path: Option<String>,
     pub count: u32,
-    /// The first of them.
+    /// The first of these tasks.
     pub tasks: Runs,
 }
 
@@ -138,14 +152,14 @@ named! {
         Variables = "variables",
         Input = "input",
         Outputs = "outputs",
-        /// Its cores, GPUs, secrets, volumes or network.
+        /// The task's cores, GPUs, secrets, volumes or network.
         Resources = "resources",
         Seed = "seed",
-        /// Its position in the job, which its program reads.
+        /// The task's position in the job, which its program could read.
         Number = "number",
         /// What the earlier task ran has been deleted, or is private to another API key.
         Unknown = "unknown",
-        /// See [`TasksReused::RUNS_MAX`].
+        /// The reused tasks already form too many ranges, or come from too many jobs.
         Scattered = "scattered",
     }
 }

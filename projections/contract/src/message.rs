@@ -174,10 +174,10 @@ pub fn of_change(changed: &ChangedTasks) -> String {
         TaskChange::Outputs => "the declared outputs have changed",
         TaskChange::Resources => "the cores, GPUs, secrets, volumes or network access have changed",
         TaskChange::Seed => "the seed has changed",
-        TaskChange::Number => "the task number has changed, and the program mentions FORGE_TASK or FORGE_SEED",
+        TaskChange::Number => "the task number has changed, and the job is not `unnumbered`",
         TaskChange::Unknown => {
             "the earlier job's variables are private to another API key, or it retried a job that has been deleted"
         }
-        TaskChange::Scattered => "the reused tasks already form too many separate ranges",
+        TaskChange::Scattered => "the reused tasks already form too many ranges, or come from too many jobs",
     })
 }

@@ -7,9 +7,9 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::ShardIndex;
 
-/// Returns a few lines about a job or one of its tasks, or none unless it has been compared with an earlier job.
+/// Returns a few lines about a job or one of its tasks, or none unless it reuses an earlier job.
 pub fn describe(job: &Job, task: Option<ShardIndex>) -> Vec<String> {
-    let Some(earlier) = job.reused_dependency().filter(|_| job.shard_count > 0) else { return Vec::new() };
+    let Some((earlier, _)) = job.reused_dependency().filter(|_| job.shard_count > 0) else { return Vec::new() };
     let mut changes = job.reused.changes.iter();
     match task {
         None => {

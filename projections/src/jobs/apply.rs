@@ -209,9 +209,6 @@ impl Jobs {
         self.end_effect(id);
         self.update(id, |job| {
             job.shard_count += stage.shards.count();
-            if let Some(reuse) = &job.submitted.reuses {
-                Arc::make_mut(&mut job.reused).tasks = reuse.pending.complement(stage.shards);
-            }
             job.stages.push(stage);
             if let reused @ 1.. = job.reused_task_count() {
                 job.accepted_count = reused;
@@ -222,14 +219,17 @@ impl Jobs {
         self.set_unfunded(id, true);
     }
 
-    /// Records a part of the reused tasks, and returns the sequence number for the row of the first.
-    pub(crate) fn reuse_tasks(&mut self, e: &TasksReused) -> u64 {
+    /// Records a part of the reused tasks, and returns their rows.
+    pub(crate) fn reuse_tasks(&mut self, e: &TasksReused, index: EventIndex) -> Vec<TaskRow> {
         let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
-        e.tasks.iter().for_each(|one| reused.tasks.push(one.task));
+        e.ranges.iter().for_each(|range| reused.tasks.push_run(range.tasks));
         reused.changes.clone_from(&e.changes);
-        reused.part_count += 1;
-        self.row_count += e.tasks.len() as u64;
-        self.row_count + 1 - e.tasks.len() as u64
+        let mut rows = Vec::new();
+        for range in &e.ranges {
+            rows.push(TaskRow::reference(e.job, *range, self.row_count + 1, index));
+            self.row_count += range.tasks.count();
+        }
+        rows
     }
 
     /// Changes the demand of all of a job's tasks.
@@ -397,10 +397,6 @@ impl Jobs {
             Ok(at) if !is_excluded => drop(excluded.remove(at)),
             _ => panic!("an exclusion must start and end only once"),
         });
-    }
-
-    pub(crate) fn record_deletion(&mut self, project: ProjectId, index: EventIndex) {
-        self.last_deletions.insert(project, index);
     }
 
     pub(crate) fn set_evidence(&mut self, id: JobId, evidence: Digest) {

@@ -167,8 +167,6 @@ pub struct Job {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Reused {
     pub tasks: Runs,
-    /// The number of `tasks.reused` events so far.
-    pub part_count: u32,
     pub changes: Vec<ChangedTasks>,
 }
 
@@ -279,9 +277,9 @@ impl Job {
         self.reused.tasks.count().min(self.shard_count)
     }
 
-    /// Returns the job with whose tasks this one's are compared.
-    pub fn reused_dependency(&self) -> Option<JobId> {
-        self.submitted.after.iter().find(|after| after.is_reused).map(|after| after.job)
+    /// Returns the job whose results this one takes over, and which of them.
+    pub fn reused_dependency(&self) -> Option<(JobId, Reuse)> {
+        self.submitted.after.iter().find_map(|after| Some((after.job, after.reuse?)))
     }
 
     /// Returns whether the job's first stage is known to be its only one.

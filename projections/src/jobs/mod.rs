@@ -76,8 +76,6 @@ pub struct Jobs {
     settled: CowMap<(Timestamp, JobId), ()>,
     /// Open jobs that have to fail because of their tasks, with the events that finished the deciding ones.
     with_failed_tasks: CowMap<JobId, EventIndex>,
-    /// Each project's last `job.deleted` event.
-    last_deletions: CowMap<ProjectId, EventIndex>,
     /// The number of tasks that have ever finished.
     row_count: u64,
     /// `None` for the default.
@@ -86,7 +84,7 @@ pub struct Jobs {
     retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks, last_deletions; row_count, retire_after, retired_max });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -224,11 +222,6 @@ impl Jobs {
     /// Returns the event since which a job has to fail because of its tasks.
     pub(crate) fn tasks_failed_at(&self, id: JobId) -> Option<EventIndex> {
         self.with_failed_tasks.get(&id).copied()
-    }
-
-    /// Returns the last event that deleted one of a project's jobs, or 0.
-    pub(crate) fn last_deletion(&self, project: ProjectId) -> EventIndex {
-        self.last_deletions.get(&project).copied().unwrap_or_default()
     }
 
     /// Returns the earliest deadline of any open job.

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// Consecutive tasks of one attempt that ended alike are stored as the row of the first. See [`TaskRow::each_task`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskRow {
-    /// The job that ran the task. In a job that reuses an earlier one, this may be the earlier one.
     pub job: JobId,
     pub task: ShardIndex,
     /// The tasks that share `outcome`, including this one.
@@ -26,14 +25,65 @@ pub struct TaskRow {
     pub number: AttemptNumber,
     pub has_succeeded: bool,
     pub outcome: RowOutcome,
+    /// Set if the task has the result of an earlier job's task.
+    pub origin: Option<RowOrigin>,
 }
 
 impl TaskRow {
+    /// Returns the stored row of reused tasks. It only refers to their origin, and has no result until it is
+    /// [resolved](TaskRow::resolve).
+    pub fn reference(job: JobId, range: ReusedRange, sequence: u64, recorded: EventIndex) -> TaskRow {
+        TaskRow {
+            job,
+            task: range.tasks.first,
+            batch: range.tasks,
+            sequence,
+            recorded,
+            at: Timestamp::default(),
+            agent: AgentId::default(),
+            attempt: 0,
+            number: 0,
+            has_succeeded: true,
+            outcome: RowOutcome::Result([].into()),
+            origin: Some(range.origin),
+        }
+    }
+
+    /// Returns one of the stored rows that this [reference](TaskRow::reference) covers, as a row of its own job.
+    ///
+    /// Returns `None` if the reference does not cover `original`.
+    pub fn resolve(&self, original: TaskRow) -> Option<TaskRow> {
+        let origin = self.origin.filter(|origin| origin.job == original.job && original.origin.is_none())?;
+        let offset = original.task.checked_sub(origin.task)?;
+        let task = self.task + offset;
+        let batch = Run { first: task, last: task + (original.batch.last - original.batch.first) };
+        (batch.last <= self.batch.last).then(|| TaskRow {
+            job: self.job,
+            task,
+            batch,
+            sequence: self.sequence + u64::from(offset),
+            recorded: self.recorded,
+            origin: Some(origin.advanced_by(offset)),
+            ..original
+        })
+    }
+
+    /// Returns the job and the number under which the task ran, and under which its attempts are recorded.
+    pub fn ran_as(&self) -> (JobId, ShardIndex) {
+        self.origin.map_or((self.job, self.task), |origin| (origin.job, origin.task))
+    }
+
+    /// See [`RowOrigin::described_by`].
+    pub fn described_by(&self) -> JobId {
+        self.origin.map_or(self.job, |origin| origin.described_by)
+    }
+
     /// Returns a row for each task of a stored row.
     pub fn each_task(self) -> impl DoubleEndedIterator<Item = TaskRow> {
         (self.batch.first..=self.batch.last).map(move |task| TaskRow {
             task,
             sequence: self.sequence + u64::from(task - self.task),
+            origin: self.origin.map(|origin| origin.advanced_by(task - self.task)),
             ..self.clone()
         })
     }

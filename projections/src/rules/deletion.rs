@@ -157,7 +157,6 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
 /// A job that is still in the state leaves it by retiring at the end of the batch, after any decisions that need it.
 pub(super) fn job_deleted(world: &mut World, e: &JobDeleted) {
     world.tenants.blobs_mut().delete_job(e.project, e.job);
-    world.jobs.record_deletion(e.project, world.batch.index);
     if world.jobs.get(e.job).is_some() {
         world.batch.deleted.insert(e.job, world.batch.index);
     } else {

@@ -6,7 +6,7 @@
 //!   does holds it until the job is deleted.
 //! * An open job holds its inputs and everything that it writes.
 //! * A job that succeeded holds its outputs until the job is deleted.
-//! * So does a job with tasks, however it ended. Its outputs are all that it wrote, and those of the job that it reuses.
+//! * So does a job with tasks, however it ended. Its outputs are all that it wrote.
 //!
 //! What tasks upload is only counted here; see [`TaskBlobs`]. The same goes for all but the latest blobs of the
 //! additions to an open job.
@@ -294,11 +294,10 @@ impl Blobs {
         Some((digest, evicted))
     }
 
-    /// Makes the outputs of the finished job `from` outputs of an open job as well.
-    pub(crate) fn share_outputs(&mut self, project: ProjectId, from: JobId, job: JobId) {
-        self.of_tasks.share(from, job);
-        for (digest, _) in self.held_by(project, from).into_iter().filter(|(_, is_output)| *is_output) {
-            self.add_holder(project, digest, job, true);
+    /// Has `job` hold what the tasks of `source` have uploaded, provided that `holder` does.
+    pub(crate) fn share_of_tasks(&mut self, source: JobId, holder: JobId, job: JobId) {
+        if self.of_tasks.is_held_by(source, holder) {
+            self.of_tasks.hold(source, job);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The totals of the blobs that tasks have uploaded: their logs, output files and values.
 //!
 //! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and the
-//! retries that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
+//! jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
 
 use super::BlobUsage;
 use crate::collections::CowMap;
@@ -51,11 +51,6 @@ impl TaskBlobs {
         total.count -= 1;
     }
 
-    /// Has `job` hold all that `from` holds.
-    pub(super) fn share(&mut self, from: JobId, job: JobId) {
-        self.sources_of(from).into_iter().for_each(|source| self.hold(source, job));
-    }
-
     /// Releases all that a job holds, and returns the totals of the sources that no other job holds.
     pub(super) fn release(&mut self, job: JobId) -> Vec<BlobUsage> {
         let mut freed = Vec::new();
@@ -73,7 +68,7 @@ impl TaskBlobs {
         self.sources.of(job).map(|(source, ())| *source).collect()
     }
 
-    fn hold(&mut self, source: JobId, job: JobId) {
+    pub(super) fn hold(&mut self, source: JobId, job: JobId) {
         self.sources.insert((job, source), ());
         self.holders.insert((source, job), ());
     }

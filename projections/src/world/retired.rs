@@ -43,11 +43,6 @@ pub enum RetiredChange {
     RemoveBlob(JobId, Digest),
     /// Adds or replaces the record of an attempt.
     AddAttempt(Arc<EndedAttempt>),
-    /// Gives a new job the rows of the tasks that succeeded in an earlier one.
-    ReuseRows {
-        job: JobId,
-        from: JobId,
-    },
     /// Removes a job with its rows and blobs, if they are there.
     RemoveJob(JobId),
 }

@@ -31,6 +31,7 @@ impl Client {
             }
         }
         for (job, spec) in jobs {
+            self.retry_failed_tasks(job).await;
             if spec.get("items").is_some() {
                 let spec = json!({"python": "3.12", "function": items(1), "items": items(1), "argument_jobs": [job.to_string()]});
                 let after = vec![Dependency { job, ..Dependency::default() }];
@@ -44,6 +45,21 @@ impl Client {
                 &JobChanged { job, changes: vec![JobChange::Closed], reason: None }.into(),
             )
             .await;
+        }
+    }
+
+    /// Submits a retry that waits for a job to end, unless that job has additions or no plan.
+    async fn retry_failed_tasks(&mut self, job: JobId) {
+        let Some(known) = self.read_job(job).await else { return };
+        if known.additions().is_some() || known.shard_count == 0 {
+            return;
+        }
+        let is_met = known.ended.is_some();
+        let after =
+            vec![Dependency { job, folder: None, accepts_failure: true, is_met, reuse: Some(Reuse::Succeeded) }];
+        let retry = JobSubmitted { after, is_open: false, ..JobSubmitted::clone(&known.submitted) };
+        if let Response::Done(_) = self.send(&format!("retry {job}"), &retry.into()).await {
+            self.trace.count_workload("failed tasks retried");
         }
     }
 
@@ -62,6 +78,9 @@ impl Client {
         spec["seed"] = number.into();
         spec["retries"] = (*rng.pick(&[0, 1, 3, 3])).into();
         spec["time_limit"] = (*rng.pick(&["6s", "1h"])).into();
+        if kind == "command" {
+            spec["unnumbered"] = (number != 2).into();
+        }
         if number % 4 == 3 {
             spec["secrets"] = json!(["TOKEN"]);
         }
@@ -127,7 +146,7 @@ fn reuse(job: JobId, mut spec: Value) -> JobSubmitted {
         1 => spec["argv"] = json!(["sim", "--fine"]),
         _ => spec["each"][0]["from"] = 0.into(),
     }
-    let after = vec![Dependency { job, accepts_failure: true, is_reused: true, ..Dependency::default() }];
+    let after = vec![Dependency { job, accepts_failure: true, reuse: Some(Reuse::Unchanged), ..Dependency::default() }];
     JobSubmitted { after, allow_wait: true, ..submission("command", &spec, None) }
 }
 

@@ -1,4 +1,5 @@
 //! A job that reuses another takes over exactly the tasks that have succeeded there with the same command and parameters.
+//! Unless the job is unnumbered, they must also have kept their numbers. A retry is the case in which nothing has changed.
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
@@ -29,19 +30,23 @@ impl Invariant for OnlyChangedTasksRun {
                     let id = JobId::from_event(index);
                     self.specs.insert(id, serde_json::from_slice(&e.spec).unwrap_or_default());
                     self.reused.extend(
-                        e.after.iter().find(|after| after.is_reused).map(|after| (id, (after.job, Vec::new()))),
+                        e.after.iter().find(|after| after.reuse.is_some()).map(|after| (id, (after.job, Vec::new()))),
                     );
                 }
                 Event::TasksReused(e) => {
-                    self.reused.entry(e.job).or_default().1.extend(e.tasks.iter().map(|one| (one.task, one.from.shard)))
+                    let pairs = e
+                        .ranges
+                        .iter()
+                        .flat_map(|range| (range.tasks.first..=range.tasks.last).zip(range.origin.task..));
+                    self.reused.entry(e.job).or_default().1.extend(pairs);
                 }
                 Event::StagePlanned(e) if let Some((earlier, found)) = self.reused.get(&e.job) => {
                     let new = &self.specs[&e.job];
                     let old = &self.specs[earlier];
                     // The client adds at most one value, at the start of a grid whose other axis has two.
                     let shift = if new["each"] == old["each"] { 0 } else { 2 };
-                    let unchanged =
-                        self.outcomes.jobs[earlier].with(End::Succeeded).filter(|_| new["argv"] == old["argv"]);
+                    let is_alike = new["argv"] == old["argv"] && (shift == 0 || new["unnumbered"] == true);
+                    let unchanged = self.outcomes.jobs[earlier].with(End::Succeeded).filter(|_| is_alike);
                     let expected = Vec::from_iter(unchanged.map(|task| (task + shift, task)));
                     ensure(*found == expected, || format!("{} reused {found:?}; expected {expected:?}", e.job))?;
                 }

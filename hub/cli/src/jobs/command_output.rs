@@ -59,7 +59,10 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));
     let options = options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value)));
     let options = options.chain(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
-    options.chain(spec.deterministic.then(|| "--deterministic".into())).collect()
+    options
+        .chain(spec.deterministic.then(|| "--deterministic".into()))
+        .chain(spec.unnumbered.then(|| "--unnumbered".into()))
+        .collect()
 }
 
 /// Formats counts as `297 of 300 tasks succeeded, 2 failed, 1 running`.

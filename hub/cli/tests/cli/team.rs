@@ -123,7 +123,7 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     let _daemons = start(&home, "");
     // Returns the samples that ran, and the explanation.
     let pipeline = |samples: &str| {
-        let align = "--input {s}.fq step.sh --stdout {s}.bam -- sh step.sh {s}";
+        let align = "--unnumbered --input {s}.fq step.sh --stdout {s}.bam -- sh step.sh {s}";
         let job = sh(&home, &format!("forge run --detach -o id --name align --reuse align --each s={samples} {align}"))
             .with(0)
             .stdout;
@@ -144,13 +144,15 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     assert_eq!(home.json(&["job", "show", "merge"])["tasks"]["reused"], 1);
     sh(&home, "forge job result align --save out; test -s out/b.bam; echo ': $FORGE_SEED' >> step.sh").with(0);
     assert_eq!(pipeline("a,b,c").0, "abc");
-    assert_eq!(pipeline("a,c,b").0, "bc", "their seeds have changed");
+    assert_eq!(pipeline("a,c,b").0, "", "they cannot see their numbers");
 
     sh(&home, "forge run --name align --reuse align -- false").with(1);
     assert_eq!(pipeline("a,c,b").0, "", "a run without results is passed over");
-    let scripts = "forge run --name own --reuse own --each 'f=@*.own' -- sh {f}";
-    sh(&home, &format!("echo : > b.own; echo ': $FORGE_SEED' > c.own; {scripts}; echo : > a.own; {scripts}")).with(0);
-    assert_eq!(home.json(&["job", "show", "own"])["tasks"]["reused"], 1);
+    let numbered = "forge run --name own --reuse own --each s=$s -- true";
+    sh(&home, &format!("for s in a,b,c a,c,b; do {numbered}; done")).with(0);
+    let reason = "tasks 1, 2: the task number has changed, and the job is not `unnumbered`";
+    assert_eq!(home.json(&["explain", "own"])["reuse"][1], reason);
+    assert_eq!(sh(&home, "forge run --unnumbered -- sh -c 'echo $FORGE_TASK$FORGE_SEED'").with(0).stdout, "\n");
     let limited = "forge run --name m --reuse m --each m=$m --memory {m} -- printenv FORGE_PARAM_m";
     sh(&home, &format!("for m in 100MiB 200MiB; do {limited}; done")).with(0);
     assert_eq!(home.json(&["explain", "m"])["reuse"].as_array().map(Vec::len), Some(2));

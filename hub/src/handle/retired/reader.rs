@@ -1,10 +1,10 @@
 //! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
-//! number of index entries, and the rows that a retry has replaced.
+//! number of index entries.
 
 use super::damage::Alarm;
 use super::tables::{
     ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SEQUENCE, BY_SWEEP, CLASSES, ClassKey, JOBS,
-    ROWS, SOURCES, Sums, corrupt, decode, failure, listed_row, sources_of,
+    ROWS, SOURCES, Sums, corrupt, decode, failure, listed_row,
 };
 use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::{Addition, JobState};
@@ -20,6 +20,9 @@ pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
 
 /// A sequence of rows, which are read as it is consumed.
 pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
+
+/// A sequence with one row for all tasks that share it.
+type StoredRows = Box<dyn DoubleEndedIterator<Item = io::Result<TaskRow>>>;
 
 /// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,10 +70,10 @@ impl Reader {
         Ok(entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value())))
     }
 
-    /// Returns the jobs whose rows a job has, oldest first: those that it reuses, and itself once it has added one.
-    pub fn row_sources(&self, job: JobId) -> io::Result<Vec<JobId>> {
+    /// Returns whether a job has a table. The rows of a deleted job stay while others refer to them.
+    fn has_rows(&self, job: JobId) -> io::Result<bool> {
         let sources = self.transaction.open_table(SOURCES).map_err(failure)?;
-        Ok(sources_of(&sources, job.0)?.into_iter().map(JobId).collect())
+        Ok(sources.get((job.0, job.0)).map_err(failure)?.is_some())
     }
 
     /// Returns the row of a task, or `None` if the task has not finished. The job may be open, finished or retired.
@@ -80,20 +83,13 @@ impl Reader {
 
     /// Returns a job's rows for a range of tasks, ordered by task. `0..u64::MAX` scans them all.
     pub fn rows(&self, job: JobId, tasks: Range<u64>, descending: bool) -> io::Result<Rows> {
-        let table = self.transaction.open_table(ROWS).map_err(failure)?;
-        let mut sources = Vec::new();
-        for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !tasks.is_empty()) {
-            let entries = table.range(floor(&table, source, tasks.start)?..(source, tasks.end)).map_err(failure)?;
-            let rows = entries.map(|entry| decode::<TaskRow>(entry.map_err(failure)?.1.value()));
-            let rows = rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row));
-            sources.push(each_task(rows, tasks.clone(), |row| row.task.into(), descending).peekable());
+        if tasks.is_empty() || !self.has_rows(job)? {
+            return Ok(Box::new(std::iter::empty()));
         }
-        let rank = move |row: &TaskRow| if descending { !row.task } else { row.task };
-        Ok(Box::new(std::iter::from_fn(move || {
-            // An error has no rank, so it is passed on at once.
-            let heads = sources.iter_mut().filter_map(|rows| Some((rows.peek()?.as_ref().ok().map(rank), rows)));
-            heads.min_by_key(|(rank, _)| *rank)?.1.next()
-        })))
+        let table = self.transaction.open_table(ROWS).map_err(failure)?;
+        let stored = covering(&table, job, tasks.clone())?;
+        let key = |row: &TaskRow| row.task.into();
+        Ok(each_task(self.resolved(stored, tasks.clone(), key)?, tasks, key, descending))
     }
 
     /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
@@ -103,24 +99,35 @@ impl Reader {
     }
 
     /// Like [`Reader::rows_by_completion`], with one row for all tasks that share it. The first may precede the range.
-    pub fn stored_rows(
-        &self,
-        job: JobId,
-        sequences: Range<u64>,
-    ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<TaskRow>> + use<>> {
+    pub fn stored_rows(&self, job: JobId, sequences: Range<u64>) -> io::Result<StoredRows> {
+        if sequences.is_empty() || !self.has_rows(job)? {
+            return Ok(Box::new(std::iter::empty()));
+        }
         let index = self.transaction.open_table(BY_SEQUENCE).map_err(failure)?;
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
-        // A job has all its rows before another one can reuse it, so the sources do not interleave.
-        let mut sources = Vec::new();
-        for JobId(source) in self.row_sources(job)?.into_iter().filter(|_| !sequences.is_empty()) {
-            sources
-                .push(index.range(floor(&index, source, sequences.start)?..(source, sequences.end)).map_err(failure)?);
-        }
-        let rows = sources.into_iter().flatten().map(move |entry| {
+        let entries = index.range(floor(&index, job.0, sequences.start)?..(job.0, sequences.end)).map_err(failure)?;
+        let rows = entries.map(move |entry| {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
         });
-        Ok(rows.inspect(self.alarm.watcher()).filter(move |row| belongs_to(job, row)))
+        self.resolved(Box::new(rows), sequences, |row| row.sequence)
+    }
+
+    /// Replaces each reference with the rows that it refers to, but reads only those whose `key` is `wanted`.
+    fn resolved(&self, stored: StoredRows, wanted: Range<u64>, key: fn(&TaskRow) -> u64) -> io::Result<StoredRows> {
+        let table = self.transaction.open_table(ROWS).map_err(failure)?;
+        let resolve = move |row: TaskRow| -> io::Result<StoredRows> {
+            let Some(origin) = row.origin else { return Ok(Box::new(std::iter::once(Ok(row)))) };
+            let original_task =
+                |bound: u64| u64::from(origin.task) + bound.saturating_sub(key(&row)).min(row.batch.count());
+            let originals = covering(&table, origin.job, original_task(wanted.start)..original_task(wanted.end))?;
+            Ok(Box::new(
+                originals.map(move |original| row.resolve(original?).ok_or_else(|| corrupt("a reused row is missing"))),
+            ))
+        };
+        let rows = stored
+            .flat_map(move |row| row.and_then(&resolve).unwrap_or_else(|error| Box::new(std::iter::once(Err(error)))));
+        Ok(Box::new(rows.inspect(self.alarm.watcher())))
     }
 
     /// Returns the addition that a task belongs to, or `None` if no such task has been added to the job.
@@ -276,9 +283,13 @@ fn each_task(
     if descending { Box::new(rows.rev()) } else { Box::new(rows) }
 }
 
-/// Returns whether a row of one of a job's sources is part of its table, which it is unless the job runs that task again.
-fn belongs_to(job: JobId, row: &io::Result<TaskRow>) -> bool {
-    !matches!(row, Ok(row) if row.job != job && !row.has_succeeded)
+/// Returns a job's stored rows for a range of tasks. The first may precede the range.
+fn covering(table: &ReadOnlyTable<(u64, u64), &'static [u8]>, job: JobId, tasks: Range<u64>) -> io::Result<StoredRows> {
+    if tasks.is_empty() {
+        return Ok(Box::new(std::iter::empty()));
+    }
+    let entries = table.range(floor(table, job.0, tasks.start)?..(job.0, tasks.end)).map_err(failure)?;
+    Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
 }
 
 /// Merges sequences that are all in the same order into one without duplicates. Errors are passed on at once.

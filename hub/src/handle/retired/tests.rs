@@ -2,7 +2,9 @@
 
 use super::tables::BUCKET_IDS;
 use super::*;
-use forge_event::{ClusterRecovered, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, Timestamp};
+use forge_event::{
+    ClusterRecovered, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, ReusedRange, RowOrigin, Run, Timestamp,
+};
 use forge_projections::jobs::{Job, JobState};
 use forge_projections::{RULES_VERSION, RecordedBatch};
 use redb::{ReadableDatabase, ReadableTableMetadata};
@@ -46,7 +48,7 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
     let rows = (event << 16..).zip(tasks).map(|(sequence, (task, has_succeeded))| TaskRow {
         job: JobId(job),
         task,
-        batch: forge_event::Run { first: task, last: task },
+        batch: Run { first: task, last: task },
         sequence,
         recorded: EventIndex(event),
         at: Timestamp(event),
@@ -55,13 +57,25 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         number: 1,
         has_succeeded,
         outcome: RowOutcome::Result([7].into()),
+        origin: None,
+    });
+    queue(jobs, [RetiredChange::AddRows(rows.collect())]);
+}
+
+/// Queues a batch in which a job reuses ranges of tasks, each with the job that ran them and their first number there.
+fn reuse(jobs: &RetiredJobs, job: u64, ranges: &[(std::ops::Range<u32>, u64, u32)]) {
+    let event = jobs.event_count() + 1;
+    let rows = ranges.iter().map(|(tasks, from, task)| {
+        let origin = RowOrigin { job: JobId(*from), task: *task, described_by: JobId(*from) };
+        let range = ReusedRange { tasks: Run { first: tasks.start, last: tasks.end - 1 }, origin };
+        TaskRow::reference(JobId(job), range, (event << 16) + u64::from(tasks.start), EventIndex(event))
     });
     queue(jobs, [RetiredChange::AddRows(rows.collect())]);
 }
 
 /// Returns the rows that `query` finds, each as its task and the job that ran it.
 fn rows(jobs: &RetiredJobs, query: impl FnOnce(&Reader) -> io::Result<Rows>) -> Vec<(u32, u64)> {
-    jobs.scan(|reader| query(reader)?.map(|row| row.map(|row| (row.task, row.job.0))).collect()).expect("read")
+    jobs.scan(|reader| query(reader)?.map(|row| row.map(|row| (row.task, row.ran_as().0.0))).collect()).expect("read")
 }
 
 fn table(jobs: &RetiredJobs, job: u64) -> Vec<(u32, u64)> {
@@ -79,9 +93,9 @@ fn stored_row_count(jobs: &RetiredJobs) -> u64 {
 fn two_retries() -> RetiredJobs {
     let jobs = RetiredJobs::default();
     finish(&jobs, 1, [(3, true), (1, false), (0, true), (2, false)]);
-    queue(&jobs, [RetiredChange::ReuseRows { job: JobId(2), from: JobId(1) }]);
+    reuse(&jobs, 2, &[(0..1, 1, 0), (3..4, 1, 3)]);
     finish(&jobs, 2, [(4, false), (2, true)]);
-    queue(&jobs, [RetiredChange::ReuseRows { job: JobId(3), from: JobId(2) }]);
+    reuse(&jobs, 3, &[(0..1, 1, 0), (2..3, 2, 2), (3..4, 1, 3)]);
     finish(&jobs, 3, [(4, true), (1, false)]);
     jobs
 }
@@ -96,10 +110,29 @@ fn retry_has_its_own_rows_and_those_that_succeeded_earlier() {
     assert_eq!(jobs.scan(|reader| reader.row(JobId(2), 1)).expect("read"), None);
 
     let completed = |sequences, descending| rows(&jobs, |r| r.rows_by_completion(JobId(3), sequences, descending));
-    assert_eq!(completed(0..u64::MAX, false), [(3, 1), (0, 1), (2, 2), (4, 3), (1, 3)]);
+    assert_eq!(completed(0..u64::MAX, false), [(0, 1), (2, 2), (3, 1), (4, 3), (1, 3)]);
     let cursor = jobs.scan(|reader| reader.row(JobId(3), 2)).expect("read").expect("a row").sequence;
-    assert_eq!(completed(cursor + 1..u64::MAX, false), [(4, 3), (1, 3)]);
-    assert_eq!(completed(0..cursor, true), [(0, 1), (3, 1)]);
+    assert_eq!(completed(cursor + 1..u64::MAX, false), [(3, 1), (4, 3), (1, 3)]);
+    assert_eq!(completed(0..cursor, true), [(0, 1)]);
+}
+
+#[test]
+fn any_part_of_a_renumbered_range_is_read_from_its_origin() {
+    let jobs = RetiredJobs::default();
+    finish(&jobs, 1, (0..9).map(|task| (task, true)));
+    reuse(&jobs, 2, &[(1..4, 1, 5), (5..7, 1, 0)]);
+    queue(&jobs, [RetiredChange::RemoveJob(JobId(1))]);
+    let all = [(1, 5), (2, 6), (3, 7), (5, 0), (6, 1)];
+    let numbers = |rows: Rows| Vec::from_iter(rows.map(|row| row.map(|row| (row.task, row.ran_as().1)).expect("read")));
+    for tasks in (0..9u64).flat_map(|start| (start..9).map(move |end| start..end)) {
+        let mut expected = Vec::from_iter(all.into_iter().filter(|(task, _)| tasks.contains(&u64::from(*task))));
+        let by_task = jobs.scan(|reader| reader.rows(JobId(2), tasks.clone(), false).map(numbers));
+        assert_eq!(by_task.expect("read"), expected, "{tasks:?}");
+        expected.reverse();
+        let sequences = (2 << 16) + tasks.start..(2 << 16) + tasks.end;
+        let latest_first = jobs.scan(|reader| reader.rows_by_completion(JobId(2), sequences, true).map(numbers));
+        assert_eq!(latest_first.expect("read"), expected, "{tasks:?}");
+    }
 }
 
 #[test]
@@ -112,8 +145,8 @@ fn rows_are_purged_gradually_once_no_job_has_them() {
     assert_eq!(table(&jobs, 3), before);
 
     queue(&jobs, [RetiredChange::RemoveJob(JobId(3))]);
-    assert_eq!((table(&jobs, 3), stored_row_count(&jobs)), (vec![], 8));
-    assert_eq!((purge(3), stored_row_count(&jobs)), (true, 5));
+    assert_eq!((table(&jobs, 3), stored_row_count(&jobs)), (vec![], 13));
+    assert_eq!((purge(3), stored_row_count(&jobs)), (true, 10));
     assert_eq!((purge(100), stored_row_count(&jobs), purge(100)), (true, 0, false));
 }
 
@@ -129,7 +162,7 @@ fn dump_has_the_rows_that_some_job_still_has() {
         let completed = |jobs| rows(jobs, |reader| reader.rows_by_completion(JobId(job), 0..u64::MAX, false));
         assert_eq!((table(&target, job), completed(&target)), (table(&source, job), completed(&source)), "job {job}");
     }
-    assert_eq!((stored_row_count(&source), stored_row_count(&target)), (9, 8));
+    assert_eq!((stored_row_count(&source), stored_row_count(&target)), (14, 13));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Operations on a submitted job: update, pause, resume, close, cancel and retry.
 
-use super::job_reuse;
 use super::jobs::{explained, submit_fact};
 use super::plan::check_inputs;
 use crate::bodies;
@@ -117,7 +116,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let adapters = request.hub().adapters();
     let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
     let env = super::variables::reveal(&request, job, &known).await?;
-    let (mut submission, reused) = view.find(|world| {
+    let submission = view.find(|world| {
         let is_recalled = world.verification.recalled_at(&known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
@@ -129,23 +128,45 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        let Retry { request: mut again, is_failed_only } =
+        let Retry { request: mut again, reused } =
             change::retry(&body, job, &known.submitted, known.has_tasks().then_some(known.task_counts().succeeded))
                 .map_err(Problem::fields)?;
         if let Some(env) = &env {
             again["spec"]["env"] = env.clone();
         }
-        let submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
-        Ok((submission, is_failed_only.then_some(job)))
+        let mut submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
+        if let Some(earlier) = reused {
+            check_failed_tasks(job, &known, &submission.fact)?;
+            reuse_successes(&mut submission.fact, earlier);
+        }
+        Ok(submission)
     })?;
     if request.earlier_commit(&body)?.is_none() {
         check_inputs(&request, &submission).await?;
-        if let Some(job) = reused {
-            submission.fact.reuses = job_reuse::of(&request, job, &submission.fact).await?;
-        }
     }
     let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
+}
+
+/// Checks that a job has tasks to run again, and results that its retry can read.
+fn check_failed_tasks(id: JobId, job: &JobRecord, retry: &JobSubmitted) -> Result<(), Rejection> {
+    let reason = if job.shard_count > 0 && job.task_counts().succeeded == job.shard_count {
+        format!("all tasks of {id} succeeded")
+    } else if job.submitted.adapter_version != retry.adapter_version {
+        format!("{id} ran with another version of its kind; retry the whole job")
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::InvalidTransition { asked: "retry the failed tasks".into(), reason })
+}
+
+/// Has a retry depend on an earlier job, and take over the results of all its tasks that succeeded.
+fn reuse_successes(retry: &mut JobSubmitted, job: JobId) {
+    let reuse = Some(Reuse::Succeeded);
+    match retry.after.iter_mut().find(|after| after.job == job) {
+        Some(known) => known.reuse = reuse,
+        None => retry.after.push(Dependency { job, accepts_failure: true, reuse, ..Dependency::default() }),
+    }
 }
 
 /// Cancels a job and waits for it to stop.

@@ -21,7 +21,6 @@ mod hidden_events;
 mod job_changes;
 mod job_deletion;
 mod job_list;
-mod job_reuse;
 mod jobs;
 mod keys;
 mod ledger;

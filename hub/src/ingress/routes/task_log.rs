@@ -137,14 +137,14 @@ enum Recorded {
 /// Returns the result of the `only` attempt that is wanted, or else of the last one once the task has ended.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
-    let job = match reader.row(found.job, found.task)? {
+    let (job, task) = match reader.row(found.job, found.task)? {
         Some(TaskRow { number: attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
             return Ok(Recorded::Result(attempt, result));
         }
         None if !found.is_closed && only.is_none() => return Ok(Recorded::Nothing { is_final: false }),
-        row => row.map_or(found.job, |row| row.job),
+        row => row.map_or((found.job, found.task), |row| row.ran_as()),
     };
-    let last = reader.last_attempt(job, found.task, |ended| is_wanted(ended.number))?;
+    let last = reader.last_attempt(job, task, |ended| is_wanted(ended.number))?;
     let result = last.and_then(|last| Some(Recorded::Result(last.number, last.result?)));
     Ok(result.unwrap_or(Recorded::Nothing { is_final: true }))
 }

@@ -48,11 +48,10 @@ fn submitted() -> JobSubmitted {
             folder: Some("fits".into()),
             accepts_failure: false,
             is_met: true,
-            is_reused: true,
+            reuse: Some(Reuse::Unchanged),
         }],
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
-        reuses: Some(Reuse { job: JobId(1700), pending: runs(), as_of: EventIndex(1841) }),
         is_open: false,
     }
 }
@@ -250,13 +249,9 @@ pub fn events() -> Vec<Event> {
         TasksCancelRequested { job, tasks: Runs::span(2, 4) }.into(),
         TasksReused {
             job,
-            part: 1,
-            blobs: vec![(digest(5), 300)],
-            tasks: vec![ReusedTask {
-                task: 2,
-                from: LeaseId { job: JobId(1800), shard: 1, attempt: 1 },
-                agent,
-                result: vec![7],
+            ranges: vec![ReusedRange {
+                tasks: Run { first: 2, last: 5 },
+                origin: RowOrigin { job: JobId(1800), task: 1, described_by: job },
             }],
             changes: vec![ChangedTasks {
                 change: TaskChange::Input,

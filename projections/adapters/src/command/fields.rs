@@ -147,6 +147,12 @@ pub fn describe() -> Kind {
             false,
             "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
         ),
+        with_default(
+            "unnumbered",
+            Type::Boolean,
+            false,
+            "Tasks get no `FORGE_TASK` and `FORGE_SEED`, so their results can be reused under other task numbers.",
+        ),
         with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
     ];
     fields.extend(TaskOptions::fields());

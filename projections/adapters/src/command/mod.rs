@@ -5,6 +5,7 @@
 //! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
 
 pub mod checkpoint;
+pub mod comparison;
 pub(crate) mod fields;
 mod grid;
 pub mod manifest;
@@ -16,7 +17,6 @@ mod pattern;
 mod plan;
 mod program;
 pub mod result;
-pub mod reuse;
 pub mod software;
 mod spec;
 mod table;

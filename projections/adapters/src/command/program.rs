@@ -162,7 +162,9 @@ impl Program {
                 seed.clone_from(value);
             }
         }
-        env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
+        if !spec.unnumbered {
+            env.extend([("FORGE_TASK".into(), task.to_string()), ("FORGE_SEED".into(), seed)]);
+        }
         for input in &self.task_inputs {
             inputs.extend_from_slice(input.path(values.parameters.clone()).select(&self.unshared));
         }

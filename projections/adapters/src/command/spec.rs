@@ -32,6 +32,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub env_values: Option<Digest>,
     pub deterministic: bool,
+    pub unnumbered: bool,
     pub seed: u64,
     #[serde(flatten)]
     pub options: TaskOptions,

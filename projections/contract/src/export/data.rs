@@ -178,8 +178,6 @@ event_data! { |e, cx|
         idempotency: Option<Digest> = cx.idempotency,
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
-        reuses: Option<String> = e.reuses.as_ref().map(|reuse| reuse.job.to_string()),
-        pending: Option<Runs> = e.reuses.as_ref().map(|reuse| reuse.pending.clone()),
     }
     JobDeleted "job.deleted" { ended_at: String }
     JobInputsListed "job.inputs_listed" { digests: Vec<Digest>, is_complete: bool }
@@ -255,10 +253,8 @@ event_data! { |e, cx|
     }
     TasksCancelRequested "tasks.cancel_requested" { tasks: Runs }
     TasksReused "tasks.reused" {
-        part: u32,
-        blobs: Vec<Digest> = e.blobs.iter().map(|(digest, _)| *digest).collect(),
-        tasks: Runs = Runs::unsorted(e.tasks.iter().map(|reused| reused.task).collect()),
-        from: Vec<String> = e.tasks.iter().map(|reused| reused.from.to_string()).collect(),
+        tasks: Runs = reused_tasks(e),
+        ranges: Vec<Value> = e.ranges.iter().map(reused_range).collect(),
         changes: Vec<String> = e.changes.iter().map(message::of_changed_tasks).collect(),
     }
     TasksCancelled "tasks.cancelled" { tasks: Runs }
@@ -449,4 +445,18 @@ impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
 
 fn attempt_status(AttemptStatus { lease, phase, ran, batch_size }: &AttemptStatus) -> Value {
     serde_json::json!({"lease": lease.to_string(), "phase": phase, "ran_ms": ran.0, "batch_size": batch_size})
+}
+
+fn reused_tasks(e: &forge_event::TasksReused) -> Runs {
+    let mut tasks = Runs::default();
+    e.ranges.iter().for_each(|range| tasks.push_run(range.tasks));
+    tasks
+}
+
+fn reused_range(ReusedRange { tasks, origin }: &ReusedRange) -> Value {
+    serde_json::json!({
+        "described_by": origin.described_by.to_string(),
+        "from": ShardId { job: origin.job, shard: origin.task }.to_string(),
+        "tasks": [tasks.first, tasks.last],
+    })
 }

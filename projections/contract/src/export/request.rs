@@ -50,8 +50,8 @@ fn amount(limit: JobLimit, amount: Option<u128>) -> Value {
 }
 
 /// Renders one of a submission's dependencies.
-pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, is_reused }: &Dependency) -> Value {
-    json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "is_reused": is_reused, "job": format!("{job}")})
+pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, reuse }: &Dependency) -> Value {
+    json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "job": format!("{job}"), "reuse": reuse.map(|reuse| reuse.name())})
 }
 
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.

@@ -55,13 +55,13 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         )
     })?;
     check_spec(adapter, &e.spec, &e.inputs, e.shard_cells)?;
-    ensure(!e.is_open || (adapter.tasks().is_some() && e.reuses.is_none()), || {
+    ensure(!e.is_open || adapter.tasks().is_some(), || {
         Rejection::out_of_range("/open", "only a new job with tasks can be open")
     })?;
 
     super::dependencies::admit(world, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
-    tasks::reuse::admit(world, e, adapter)?;
+    tasks::reuse::admit(e, adapter)?;
     check_verifiable(world, e, adapters)?;
     check_project_limits(
         world,
@@ -342,9 +342,9 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
         Rejection::internal("a stage's shards must follow those of the previous stage")
     })?;
-    let last_listed = job.submitted.reuses.as_ref().map_or(&job.reused.tasks, |reuse| &reuse.pending).0.last();
-    ensure((!job.has_tasks() || e.last) && last_listed.is_none_or(|run| run.last <= last), || {
-        Rejection::internal("a job with tasks must have one stage, which includes all pending and reused tasks")
+    let last_reused = job.reused.tasks.0.last();
+    ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
+        Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
     })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")

@@ -3,7 +3,6 @@
 use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{EFFECT_TRIES_MAX, JobState, Progress, Stage};
-use crate::rules::tasks;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
@@ -19,7 +18,6 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     let blobs = world.tenants.blobs_mut();
     blobs.hold_inputs(e.project, id, &e.inputs);
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
-    tasks::reuse::submitted(world, id, e);
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {

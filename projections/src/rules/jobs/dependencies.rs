@@ -49,8 +49,8 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
     })?;
     let bytes = e.spec.len() + e.after.len() * DEPENDENCY_BYTES + folders().map(str::len).sum::<usize>();
     // The event has to fit into a batch.
-    let reused_runs = e.reuses.as_ref().map_or(0, |reuse| reuse.pending.0.len());
-    ensure(e.after.is_empty() || (bytes <= INLINE_BYTES_MAX && reused_runs <= Reuse::runs_max(bytes)), || {
+    // There is always room for one, so that any job can be retried.
+    ensure(e.after.len() <= 1 || bytes <= INLINE_BYTES_MAX, || {
         let detail = "the dependencies are too large next to the rest of the job; use fewer, or shorter folders";
         Rejection::invalid("/after", "too-large-inline", detail)
     })?;

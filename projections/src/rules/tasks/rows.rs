@@ -203,6 +203,7 @@ pub(super) fn finish(
         number,
         has_succeeded,
         outcome,
+        origin: None,
     };
     world.jobs.finish_tasks(&mut row);
     world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));

@@ -269,6 +269,12 @@ impl Hub {
         Some((started, self.outcome(effect, try_number)))
     }
 
+    /// Returns the fact in which a retry takes over the tasks that succeeded in its original.
+    pub fn reused(&self, job: JobId) -> Option<Fact> {
+        let (earlier, _) = self.leader.jobs.get(job)?.reused_dependency()?;
+        Some(TasksReused { job, ranges: self.rows.succeeded(earlier), changes: Vec::new() }.into())
+    }
+
     /// Returns the successful outcome of an effect.
     pub fn outcome(&self, effect: EffectId, try_number: u8) -> Event {
         let job = self.leader.jobs.get(effect.job()).expect("the effect's job should exist");
@@ -410,8 +416,8 @@ pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
         let mut parts = text.split(" jobs: Some((");
         let head = parts.next().unwrap_or_default().to_owned();
         let text = parts.fold(head, |text, part| text + part.trim_start_matches(|c| c != ')'));
-        // A retry records which job it reuses, and the rules never look that up once it has been submitted.
-        let text = text.replace(&format!("Reuse {{ job: {id},"), "");
+        // A retry depends on the job that it reuses, which may have retired.
+        let text = text.replace(&format!("Dependency {{ job: {id},"), "");
         text.replace(&high_water_mark, "").split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == id)
     };
     parts.into_iter().filter(|(_, part)| mentions(format!("{part:?}"))).map(|(name, _)| name).collect()

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub struct Rows {
     tables: BTreeMap<JobId, BTreeMap<ShardIndex, TaskRow>>,
+    /// The rows of all tasks that have run, including those of deleted jobs.
+    originals: BTreeMap<(JobId, ShardIndex), TaskRow>,
     last_sequence: u64,
 }
 
@@ -17,11 +19,13 @@ impl Rows {
         self.tables.get(&job).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Returns those of a job's `total` tasks that have not succeeded.
-    pub fn pending(&self, job: JobId, total: u64) -> Runs {
-        let mut pending = Runs::span(0, (total - 1) as ShardIndex);
-        pending.subtract(&Runs::ascending(self.of(job).filter(|row| row.has_succeeded).map(|row| row.task)));
-        pending
+    /// Returns a range for each of a job's tasks that has succeeded, as a retry records them.
+    pub fn succeeded(&self, job: JobId) -> Vec<ReusedRange> {
+        let range = |row: &TaskRow| {
+            let (job, task) = row.ran_as();
+            ReusedRange { tasks: row.batch, origin: RowOrigin { job, task, described_by: row.described_by() } }
+        };
+        self.of(job).filter(|row| row.has_succeeded).map(range).collect()
     }
 
     /// Applies the changes of the last batch, and checks that every job's counts agree with its rows.
@@ -31,10 +35,6 @@ impl Rows {
                 RetiredChange::AddBlob(_) | RetiredChange::RemoveBlob(..) | RetiredChange::AddAttempt(_) => {}
                 RetiredChange::AddRows(rows) => {
                     rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
-                }
-                RetiredChange::ReuseRows { job, from } => {
-                    let rows = self.of(*from).filter(|row| row.has_succeeded).map(|row| (row.task, row.clone()));
-                    self.tables.insert(*job, rows.collect());
                 }
                 RetiredChange::RemoveJob(job) => drop(self.tables.remove(job)),
                 RetiredChange::Add(_) | RetiredChange::AddAddition(_) => {}
@@ -58,7 +58,11 @@ impl Rows {
     fn add(&mut self, row: &TaskRow) {
         assert!(row.sequence > self.last_sequence, "rows should be numbered in order");
         self.last_sequence = row.sequence;
-        let earlier = self.tables.entry(row.job).or_default().insert(row.task, row.clone());
+        let row = match row.origin {
+            Some(_) => row.resolve(self.originals[&row.ran_as()].clone()).expect("the origin should have run the task"),
+            None => self.originals.entry(row.ran_as()).or_insert(row.clone()).clone(),
+        };
+        let earlier = self.tables.entry(row.job).or_default().insert(row.task, row);
         assert_eq!(earlier, None, "a task should get only one row");
     }
 }

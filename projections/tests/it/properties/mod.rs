@@ -93,7 +93,13 @@ impl Driver {
             }
             Action::Start(job) => {
                 let effect = pick(&self.jobs, job).and_then(|job| self.hub.effect(job));
-                effect.into_iter().map(|(started, _)| started.into()).collect()
+                let is_first_plan = |started: &EffectStarted| {
+                    matches!(started.effect, EffectId::Plan { .. }) && started.try_number == 1
+                };
+                let started = effect.map(|(started, _)| started);
+                let reused =
+                    started.clone().filter(is_first_plan).and_then(|started| self.hub.reused(started.effect.job()));
+                started.map(Fact::from).into_iter().chain(reused).collect()
             }
             Action::Finish(job) => {
                 let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.get(job));
@@ -384,7 +390,8 @@ proptest! {
             let is_due = job.ended_at.is_some_and(|at| at.after(DurationMs(60_000)) < world.at);
             prop_assert!(retire_after.is_none() || !is_due, "{} should have retired", id);
         }
-        if let Some(retired) = driver.jobs.iter().find(|id| world.jobs.may_be_retired(**id)) {
+        let is_needed = |id: JobId| world.jobs.dependencies().dependents(id).next().is_some();
+        if let Some(retired) = driver.jobs.iter().find(|id| world.jobs.may_be_retired(**id) && !is_needed(**id)) {
             // An agent's chain keeps its rejected and voided results until it signs them.
             let mut traces = crate::harness::traces(world, *retired);
             traces.retain(|part| *part != "result chains");

@@ -30,10 +30,10 @@ pub fn result(byte: u8) -> Vec<u8> {
 /// Returns the request to retry the failed tasks of a job, if it has any and has settled.
 pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
     let job = hub.leader.jobs.get(id).filter(|job| job.has_tasks() && job.shard_count > 0)?;
-    let pending = hub.rows.pending(id, job.shard_count);
-    let is_possible = hub.leader.jobs.is_settled(id) && !pending.is_empty();
-    let reuses = Some(Reuse { job: id, pending, as_of: EventIndex(hub.leader.head.events) });
-    is_possible.then(|| hub.api_fact(JobSubmitted { reuses, ..(*job.submitted).clone() }))
+    let is_possible = hub.leader.jobs.is_settled(id) && job.task_counts().succeeded < job.shard_count;
+    let after =
+        vec![Dependency { job: id, accepts_failure: true, reuse: Some(Reuse::Succeeded), ..Dependency::default() }];
+    is_possible.then(|| hub.api_fact(JobSubmitted { after, ..(*job.submitted).clone() }))
 }
 
 /// Starts a job of a million tasks, which are retried once, on `agent_count` agents.

@@ -113,6 +113,7 @@ impl Runner {
                     plan_body: vec![7],
                 })
             }
+            ["reuse", "for", job] => self.hub.reused(self.jobs[job]).expect("the job should be a retry"),
             ["close", job] => {
                 self.hub.api_fact(JobChanged { job: self.jobs[job], changes: vec![JobChange::Closed], reason: None })
             }
@@ -338,7 +339,7 @@ impl Runner {
             folder: folder.clone(),
             accepts_failure,
             is_met,
-            is_reused: false,
+            reuse: command.has("retry").then_some(Reuse::Succeeded),
         };
         job.after = command.list("after").iter().map(dependency).collect();
         if command.has("video") {
@@ -351,10 +352,6 @@ impl Runner {
             let option = |name: &str| command.options.contains_key(name).then(|| command.number(name, 0));
             job.adapter_version = fake::TASKS.version;
             job.spec = fake::task_spec(shards, option);
-        }
-        if let Some(earlier) = command.options.get("reuses").map(|name| self.jobs[*name]) {
-            let as_of = EventIndex(command.number("as_of", self.hub.leader.head.events));
-            job.reuses = Some(Reuse { job: earlier, pending: self.hub.rows.pending(earlier, shards), as_of });
         }
         job.limits = limits(command);
         job.requirements = Requirements {

@@ -145,7 +145,7 @@ impl Runner {
                         RowOutcome::Cancelled => "Cancelled".into(),
                         RowOutcome::Abandoned(cause) => format!("Abandoned ({})", cause.code()),
                     };
-                    let [job, agent] = [row.job.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));
+                    let [job, agent] = [row.ran_as().0.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));
                     format!("{job}/{}: {outcome} on {agent}, attempt {}, at {}\n", row.task, row.attempt, row.recorded)
                 });
                 lines.collect::<String>() + "(end of rows)"

@@ -63,7 +63,7 @@ pub struct RunOptions {
     /// Keep all of stdout as this output file, in place of a log
     #[arg(long, value_name = "PATH", group = "kept")]
     pub stdout: Option<String>,
-    /// Download the outputs to this folder or s3:// URL [default without --each: the current folder]
+    /// Download the outputs to this folder or s3:// URL [default without --each: .]
     #[arg(long, value_name = "DIR", requires = "kept", conflicts_with = "open")]
     pub save: Option<PathBuf>,
     #[command(flatten)]
@@ -111,6 +111,9 @@ pub struct RunOptions {
     /// The program has no side effects, so a slow task may also be started on a second agent
     #[arg(long, help_heading = TASK)]
     pub deterministic: bool,
+    /// Set no FORGE_TASK or FORGE_SEED, so --reuse covers moved rows
+    #[arg(long, conflicts_with = "add_to", help_heading = TASK)]
+    pub unnumbered: bool,
 
     #[command(flatten, next_help_heading = JOB)]
     pub after: After,

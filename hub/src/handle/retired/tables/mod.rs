@@ -3,8 +3,8 @@
 //! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`ATTEMPTS`], [`ADDITIONS`], [`BLOBS`] and the position are primary. The
 //! other tables are indexes.
 //!
-//! A job can have millions of rows, so they are never copied or deleted in one step. A retry refers to the rows of the
-//! jobs that it reuses, and rows that no job refers to any more are purged a few at a time.
+//! A job can have millions of rows, so they are never copied or deleted in one step. One row refers to a whole range
+//! of reused ones, and rows that no job refers to any more are purged a few at a time.
 
 pub mod dump;
 
@@ -70,7 +70,7 @@ fn keys_of(job: u64) -> RangeInclusive<(u64, u64)> {
 }
 
 /// Returns a job's sources, oldest first.
-pub fn sources_of(sources: &impl ReadableTable<(u64, u64), ()>, job: u64) -> io::Result<Vec<u64>> {
+fn sources_of(sources: &impl ReadableTable<(u64, u64), ()>, job: u64) -> io::Result<Vec<u64>> {
     let entries = sources.range(keys_of(job)).map_err(failure)?;
     entries.map(|entry| entry.map(|(key, _)| key.value().1).map_err(failure)).collect()
 }
@@ -164,7 +164,12 @@ pub fn write(
                 if let Some(first) = rows.first() {
                     tables.add_source(first.job.0, first.job.0)?;
                 }
-                rows.iter().try_for_each(|row| tables.add_row(row, &encode(row)))?;
+                for row in rows.iter() {
+                    if let Some(origin) = row.origin {
+                        tables.add_source(row.job.0, origin.job.0)?;
+                    }
+                    tables.add_row(row, &encode(row))?;
+                }
             }
             RetiredChange::AddBlob(blob) => {
                 tables.add_source(blob.job.0, blob.job.0)?;
@@ -178,11 +183,6 @@ pub fn write(
             RetiredChange::AddAttempt(attempt) => {
                 tables.add_source(attempt.lease.job.0, attempt.lease.job.0)?;
                 tables.add_attempt(attempt, &encode(&**attempt))?;
-            }
-            RetiredChange::ReuseRows { job, from } => {
-                for source in sources_of(&tables.sources, from.0)? {
-                    tables.add_source(job.0, source)?;
-                }
             }
             RetiredChange::RemoveJob(job) => {
                 tables.remove(job.0)?;

@@ -198,7 +198,7 @@ impl<'a> Rows<'a> {
         sequences: Range<u64>,
         descending: bool,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        // A retry has the rows that it reuses before it has a plan.
+        // A job has the rows that it reuses before it has a plan.
         let sequences = if self.table.tasks.is_some() { sequences } else { 0..0 };
         self.known(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
@@ -210,7 +210,7 @@ impl<'a> Rows<'a> {
             if self.table.tasks.is_some() { sequence.saturating_add(1)..u64::MAX } else { 0..0 },
         );
         Ok(self
-            .known(rows.map(|rows| Box::new(rows) as _))?
+            .known(rows.map(|rows| rows as _))?
             .filter(move |row| !matches!(row, Ok(row) if row.sequence <= sequence)))
     }
 

@@ -1,9 +1,8 @@
 //! Decides whether a task can have the result of an earlier job's task.
 //!
-//! Tasks are paired by their parameters. A pair then has to agree in what the program is given, except for limits on memory and
-//! time, modification times, and those of our own variables that it does not [mention](Mentions).
+//! Tasks are paired by their parameters. A pair then has to agree in all that its plans give the program, except for
+//! limits on memory and time, and modification times.
 
-use super::manifest::FILES;
 use super::tasks::{Layout, PlanHead};
 use super::tree::TREE_FACTOR;
 use super::{EntryKind, InputFile, Invocation, Program};
@@ -15,12 +14,6 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, TaskNeeds};
 use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
 
-/// How much of the shared inputs, and of a task's own, is searched for [`Mentions`], starting with the smallest files.
-const SHARED_BYTES_MAX: u64 = 16 << 20;
-const OWN_BYTES_MAX: u64 = 256 << 10;
-/// What the names of our own variables start with.
-const PREFIX: &str = "FORGE_";
-
 /// Why a task has to run and, if an input has changed, its path.
 pub type Change = (TaskChange, Option<String>);
 
@@ -29,9 +22,7 @@ pub struct Planned {
     program: Program,
     needs: TaskNeeds,
     required: Requirements,
-    /// `None` until they matter.
-    mentions: Option<Mentions>,
-    /// Their numbers in the job.
+    /// The numbers of the plan's tasks in their job.
     pub tasks: Range<ShardIndex>,
 }
 
@@ -49,7 +40,7 @@ impl Planned {
             program: Program::load(&program, blobs)?,
             needs: Layout::of(plan).needs,
             required: required.clone(),
-            mentions: None,
+
             tasks: first..first + tasks as u32,
         })
     }
@@ -100,7 +91,7 @@ impl Planned {
     /// # Errors
     /// If a table cannot be read, or the new task is invalid.
     pub fn task_change(
-        &mut self,
+        &self,
         task: ShardIndex,
         earlier: &Planned,
         earlier_task: ShardIndex,
@@ -108,35 +99,17 @@ impl Planned {
     ) -> Result<Option<Change>, Fault> {
         let new = self.invocation(task, blobs)?;
         let old = earlier.invocation(earlier_task, blobs)?;
-        let [variables, old_variables] =
-            [&new, &old].map(|task| task.env.iter().filter(|(name, _)| !name.starts_with(PREFIX)));
+        let (numbers, variables) = split_variables(&new);
+        let (old_numbers, old_variables) = split_variables(&old);
         let [outputs, old_outputs] = [&new, &old].map(|task| (&task.outputs, task.required_count, &task.stdout));
         let change = first_change([
             (TaskChange::Command, new.argv == old.argv),
-            (TaskChange::Variables, variables.eq(old_variables)),
+            (TaskChange::Variables, variables == old_variables && numbers.len() == old_numbers.len()),
             (TaskChange::Outputs, outputs == old_outputs),
             (TaskChange::Resources, self.cores(task) == earlier.cores(earlier_task)),
         ]);
         let change = change.or_else(|| changed_input(&new.inputs, &old.inputs));
-        let changed =
-            Vec::from_iter(new.env.iter().filter(|variable| !old.env.contains(variable)).map(|(name, _)| name));
-        if change.is_some() || changed.is_empty() {
-            return Ok(change);
-        }
-        if self.mentions.is_none() {
-            self.mentions.insert(Mentions::of(&new)).search_files(
-                self.program.shared_inputs(),
-                SHARED_BYTES_MAX,
-                blobs,
-            )?;
-        }
-        let mentions = self.mentions.as_mut().expect("it has just been set");
-        mentions.search_files(&new.inputs, OWN_BYTES_MAX, blobs)?;
-        new.argv.iter().chain(new.env.iter().map(|(_, value)| value)).for_each(|text| mentions.search(text));
-        let read = changed.into_iter().find(|name| !mentions.absent.contains(name));
-        Ok(read.map(|name| {
-            (if name.starts_with("FORGE_PARAM_") { TaskChange::Variables } else { TaskChange::Number }, None)
-        }))
+        Ok(change.or((numbers != old_numbers).then_some((TaskChange::Number, None))))
     }
 
     fn invocation(&self, task: ShardIndex, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
@@ -148,42 +121,11 @@ impl Planned {
     }
 }
 
-/// Which of our own variables the commands and scripts of a job have named so far.
-///
-/// Every task gets its number and its seed. If those always counted, one new row would invalidate all rows after it.
-struct Mentions {
-    absent: Vec<String>,
-    /// The blob and the offset of each file that has been searched.
-    searched: BTreeSet<(Digest, u64)>,
-}
+type Variables<'a> = BTreeSet<&'a (String, String)>;
 
-impl Mentions {
-    fn of(task: &Invocation) -> Mentions {
-        Mentions { absent: task.env.iter().map(|(name, _)| name.clone()).collect(), searched: BTreeSet::new() }
-    }
-
-    fn search(&mut self, text: &str) {
-        if text.contains(PREFIX) {
-            self.absent.retain(|name| !text.contains(name));
-        }
-    }
-
-    fn search_files(&mut self, inputs: &[InputFile], mut bytes_left: u64, blobs: &dyn Blobs) -> Result<(), Fault> {
-        let mut files =
-            Vec::from_iter(inputs.iter().filter_map(|file| file.entry.stored()).filter(|file| file.bytes > 0));
-        files.sort_by_key(|file| file.bytes);
-        for file in files {
-            let Some(left) = bytes_left.checked_sub(file.bytes) else { break };
-            bytes_left = left;
-            if self.searched.insert((file.digest, file.offset)) {
-                blobs.reserve(file.bytes.next_power_of_two(), FILES)?;
-                let mut contents = alloc::vec![0; file.bytes as usize];
-                blobs.read(&file.digest, file.offset, &mut contents)?;
-                contents.utf8_chunks().for_each(|chunk| self.search(chunk.valid()));
-            }
-        }
-        Ok(())
-    }
+/// Returns the variables that follow from a task's number, and all its other ones.
+fn split_variables(task: &Invocation) -> (Variables<'_>, Variables<'_>) {
+    task.env.iter().partition(|(name, _)| matches!(name.as_str(), "FORGE_TASK" | "FORGE_SEED"))
 }
 
 /// Takes each kind of change with whether the tasks agree in that respect.

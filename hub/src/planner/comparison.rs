@@ -1,0 +1,138 @@
+//! Pairs the commands of a job with those of an earlier job, and finds out which of them have changed.
+
+use super::effect::Context;
+use crate::handle::retired::Reader;
+use crate::job_files::{FinishedJob, unreadable};
+use crate::storage::blobs::{Owner, View};
+use forge_adapters::command::comparison::{Change, Planned};
+use forge_event::{Digest, JobId, KeyId, ShardIndex, TaskChange};
+use forge_projections::TaskRow;
+use forge_projections::adapter::{Fault, MemoryCause};
+use forge_projections::jobs::Job;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An upper bound on the memory for each earlier task.
+const TASK_BYTES: u64 = 80;
+const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job, or run all of its tasks" };
+
+pub struct Comparison<'a> {
+    context: Context<'a>,
+    reader: &'a Reader,
+    /// The API key that submitted the new job.
+    submitter: Option<KeyId>,
+    from: JobId,
+    new: Planned,
+    /// The plans of the earlier job and of those that it has retried, each with what has changed for all of its tasks.
+    earlier: BTreeMap<JobId, Vec<(Planned, Option<Change>)>>,
+    /// The earlier tasks by their identity. Each is paired only once, so that replicates stay distinct.
+    unpaired: BTreeSet<(Digest, ShardIndex)>,
+}
+
+impl<'a> Comparison<'a> {
+    /// Prepares to compare the tasks in a job's `plan` with those of the job `from`.
+    pub fn new(
+        context: Context<'a>,
+        reader: &'a Reader,
+        id: JobId,
+        job: &Job,
+        plan: &[u8],
+        from: JobId,
+    ) -> Result<Comparison<'a>, Fault> {
+        context.meter.hold(Planned::memory_bytes(plan), REUSE)?;
+        let new = load(context, id, job, plan)?;
+        let mut comparison = Comparison {
+            context,
+            reader,
+            submitter: job.by.key,
+            from,
+            new,
+            earlier: BTreeMap::new(),
+            unpaired: BTreeSet::new(),
+        };
+        comparison.load_earlier(from)?;
+        let plans = &comparison.earlier[&from];
+        let task_count = plans.last().map_or(0, |(planned, _)| planned.tasks.end);
+        context.meter.hold(u64::from(task_count) * TASK_BYTES, REUSE)?;
+        for (planned, _) in plans {
+            for task in planned.tasks.clone() {
+                context.blobs.ensure_wanted()?;
+                comparison.unpaired.insert((planned.identity(task, context.blobs)?, task));
+            }
+        }
+        Ok(comparison)
+    }
+
+    /// Loads the plans of an earlier job, which has none if it has been deleted.
+    fn load_earlier(&mut self, id: JobId) -> Result<(), Fault> {
+        let mut plans = Vec::new();
+        if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
+            // The memory is reserved at once, because the work starts again whenever it needs more.
+            let mut bytes = 0;
+            self.visit_plans(id, &job, |plan, _| {
+                bytes += Planned::memory_bytes(plan);
+                Ok(())
+            })?;
+            self.context.meter.hold(bytes, REUSE)?;
+            self.visit_plans(id, &job, |plan, submitter| {
+                let planned = load(self.context, id, &job, plan)?;
+                // A comparison would let a colleague test guesses of the values.
+                let is_private = planned.has_variables() && submitter != self.submitter;
+                let change =
+                    if is_private { Some((TaskChange::Unknown, None)) } else { self.new.shared_change(&planned) };
+                plans.push((planned, change));
+                Ok(())
+            })?;
+        }
+        self.earlier.insert(id, plans);
+        Ok(())
+    }
+
+    /// Calls `visit` with the plan and the submitter of a job, and then with those of each of its additions.
+    fn visit_plans(
+        &self,
+        id: JobId,
+        job: &Job,
+        mut visit: impl FnMut(&[u8], Option<KeyId>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let Some(stage) = job.stages.first() else { return Ok(()) };
+        visit(&stage.plan_body, stage.submitter)?;
+        let mut last = stage.shards.last;
+        while let Some(addition) = self.reader.addition(id, last + 1).map_err(|error| unreadable(id, &error))? {
+            self.context.blobs.ensure_wanted()?;
+            visit(&addition.plan_body, addition.by.key)?;
+            last = addition.tasks.last;
+        }
+        Ok(())
+    }
+
+    /// Returns the earlier row that a task can have, or why there is none. Call it once for each task, in order.
+    pub fn compare(&mut self, task: ShardIndex) -> Result<Result<TaskRow, Change>, Fault> {
+        let blobs = self.context.blobs;
+        let runs = |change| Ok(Err((change, None)));
+        let identity = self.new.identity(task, blobs)?;
+        let Some(&(_, paired)) = self.unpaired.range((identity, 0)..=(identity, ShardIndex::MAX)).next() else {
+            return runs(TaskChange::New);
+        };
+        self.unpaired.remove(&(identity, paired));
+        let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
+        let Some(row) = row.filter(|row| row.has_succeeded) else { return runs(TaskChange::NotSucceeded) };
+        // A retry keeps the rows of the original under the same numbers, even if it has replaced their inputs.
+        let described_by = row.described_by();
+        if !self.earlier.contains_key(&described_by) {
+            self.load_earlier(described_by)?;
+        }
+        let plans = &self.earlier[&described_by];
+        let change = match plans.get(plans.partition_point(|(planned, _)| planned.tasks.end <= paired)) {
+            None => return runs(TaskChange::Unknown),
+            Some((planned, None)) => self.new.task_change(task, planned, paired, blobs)?,
+            Some((_, shared)) => shared.clone(),
+        };
+        Ok(change.map_or(Ok(row), Err))
+    }
+}
+
+fn load(context: Context<'_>, id: JobId, job: &Job, plan: &[u8]) -> Result<Planned, Fault> {
+    let mut view = View::new(context.store, context.runtime.clone(), context.meter.stop(), job.project(), Some(id));
+    view.owner = Owner::TasksOf(job.project(), id);
+    Planned::load(plan, &job.submitted.requirements, &view)
+}
