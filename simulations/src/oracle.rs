@@ -153,6 +153,7 @@ impl Inner {
     /// Counts the workloads and faults that show in a batch, which was applied to `before`.
     fn count(&self, batch: &EventBatch, before: &World) {
         let trace = &self.trace;
+        trace.note_events(batch);
         for Fact { origin, event } in &batch.facts {
             match event {
                 Event::JobDeleted(_) if origin.is_none() => trace.count_workload("job expired"),

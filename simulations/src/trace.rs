@@ -82,6 +82,15 @@ impl Trace {
         }
     }
 
+    /// Lists the events of a batch among the lines, if those are kept.
+    pub fn note_events(&self, batch: &forge_event::EventBatch) {
+        let mut inner = lock(&self.0);
+        let at = inner.started.elapsed().as_micros();
+        if let Some(lines) = &mut inner.lines {
+            lines.extend(batch.events().map(|(index, event)| format!("{at} -- event {index}: {event:?}")));
+        }
+    }
+
     /// Counts one occurrence of a fault.
     pub fn count_fault(&self, fault: &'static str) {
         *lock(&self.0).faults.entry(fault).or_default() += 1;

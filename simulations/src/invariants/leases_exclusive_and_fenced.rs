@@ -12,6 +12,8 @@ pub struct LeasesExclusiveAndFenced {
     live: BTreeMap<(JobId, ShardIndex), Vec<(AttemptNumber, AgentId)>>,
     attempts: BTreeMap<(JobId, ShardIndex), AttemptNumber>,
     accepted: BTreeSet<(JobId, ShardIndex)>,
+    /// The recalled shards that wait for their rerun. A further recall in their job raises its number.
+    recalled: BTreeSet<(JobId, ShardIndex)>,
     /// Leases for spot checks, with their holders.
     spot_checks: BTreeMap<LeaseId, AgentId>,
     /// The attempts that agents have said they still have, and may get back.
@@ -76,6 +78,9 @@ impl LeasesExclusiveAndFenced {
                 self.end(e.job, e.agent, e.attempt, &e.shards)
             }
             Event::ShardRequeued(e) => {
+                if e.reason == RequeueReason::Recalled {
+                    self.recalled.extend(e.shards.iter().map(|shard| (e.job, shard)));
+                }
                 if matches!(e.reason, RequeueReason::Voided | RequeueReason::Recalled) || e.reason.follows_result() {
                     for shard in e.shards.iter() {
                         self.accepted.remove(&(e.job, shard));
@@ -118,9 +123,11 @@ impl LeasesExclusiveAndFenced {
             }
             let before = self.attempts.insert(key, e.attempt).unwrap_or(0);
             let is_restored = self.held.remove(&(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }));
-            held = held.and(ensure(e.attempt == before + AttemptNumber::from(!is_restored), || {
-                format!("{}.{shard} has attempt {} after {before}", e.job, e.attempt)
-            }));
+            let is_next = match self.recalled.remove(&key) {
+                true => e.attempt > before,
+                false => e.attempt == before + AttemptNumber::from(!is_restored),
+            };
+            held = held.and(ensure(is_next, || format!("{}.{shard} has attempt {} after {before}", e.job, e.attempt)));
             let is_done = self.accepted.contains(&key);
             held = held.and(ensure(is_done == is_spot_check, || {
                 format!("{}.{shard} was leased as {} (completed: {is_done})", e.job, e.role.name())
