@@ -84,7 +84,7 @@ class Task:
         return list(self.digests)
 
     def attempts(self) -> list[dict[str, Any]]:
-        """Fetch the task's attempts, oldest first, each with its number ``n``, ``agent``, ``outcome`` and ``detail``."""
+        """Fetch the task's attempts, oldest first, each with its ``n``, ``agent``, ``outcome`` and ``detail``."""
         return list(self._job._transport.json("GET", f"/v1/shards/{self._job.id}.{self.task}")["attempts"])
 
     def log(self, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
