@@ -14,6 +14,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     let agent = e.agent;
     let index = world.batch.index;
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
+        world.working_on(job);
         let setbacks = &world.scheduler.history(job, shard).setbacks;
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.open(job).is_some();
         let was_revoked = setbacks.lost.contains(&(agent, attempt));

@@ -64,6 +64,7 @@ pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, age
 /// Abandons the tasks that were found in this batch to crash their agents, unless they are running again already.
 pub fn abandon_crashing(d: &mut Decider<'_>) {
     for (agent, LeaseId { job, shard, .. }) in core::mem::take(&mut d.world.batch.crashing_tasks) {
+        d.working_on(job);
         if d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some()) {
             d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
         }

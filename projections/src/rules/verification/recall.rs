@@ -31,6 +31,7 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
+    world.working_on(id);
     let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable());
     let Some(job) = job else { return };
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();

@@ -158,6 +158,7 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
 /// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
 pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
     for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
+        world.working_on(job);
         if world.jobs[job].result.is_some() {
             continue;
         }
